@@ -161,11 +161,9 @@ def history(folder: Path, sort: bool, dry_run: bool, as_json: bool, **options: A
     click.get_current_context().call_on_close(partial(gc.set_threshold, *gc.get_threshold()))
     gc.set_threshold(COLLECTED_ALLOCATIONS)
     gc.freeze()  # The collector then skips the imported modules.
-    paths, folder, ledgers = (
-        {kind: options[kind] for kind in FileKind},
-        folder.resolve(),
-        parse_ledgers(options["ledgers"]),
-    )
+    paths = {kind: options[kind] for kind in FileKind}
+    folder = folder.resolve()
+    ledgers = parse_ledgers(options["ledgers"])
     if not any(paths.values()):
         raise click.UsageError("there is nothing to import: pass --accounts FILE and --transfers FILE")
     options["dialect"] = CsvDialect(options["quotes"], options["nulls"], options["sheet"])

@@ -136,11 +136,9 @@ def _to_minor_units(totals: Int192Array) -> Int192Array:
     """Convert scaled 192-bit interest totals to minor units, rounding down, by long division with 16-bit digits."""
     # For a negative a, ~(~a // b) equals a // b.
     mask = np.where(totals[:, 2] >> _SIGN_SHIFT != 0, _ALL_BITS, np.uint64(0))
-    quotient, remainder, divisor = (
-        np.zeros_like(totals),
-        np.zeros(len(totals), np.uint64),
-        np.uint64(WEIGHTED_UNITS_PER_MINOR_UNIT),
-    )
+    quotient = np.zeros_like(totals)
+    remainder = np.zeros(len(totals), np.uint64)
+    divisor = np.uint64(WEIGHTED_UNITS_PER_MINOR_UNIT)
     for word in (2, 1, 0):
         digits = totals[:, word] ^ mask
         for shift in map(np.uint64, (48, 32, 16, 0)):

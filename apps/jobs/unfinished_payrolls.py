@@ -249,10 +249,8 @@ async def load_payroll_results(
                         first_attempts[id] = attempt
                 if known is not None and len(first_attempts) >= payments:
                     break
-    last_attempts, to_follow = (
-        dict(first_attempts),
-        [id for id, attempt in first_attempts.items() if _is_refused(attempt)],
-    )
+    last_attempts = dict(first_attempts)
+    to_follow = [id for id, attempt in first_attempts.items() if _is_refused(attempt)]
     was_refused = bool(to_follow)
     while to_follow:
         retries = await read_all(

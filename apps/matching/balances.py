@@ -75,10 +75,8 @@ def _summarize_day(steps: Sequence[BalanceStep], *, is_bank_balance: bool) -> Da
 
     The rows may be in any order, or may all show the end-of-day balance.
     """
-    balances_before, balances_after = (
-        Counter(step.balance - step.amount for step in steps),
-        Counter(step.balance for step in steps),
-    )
+    balances_before = Counter(step.balance - step.amount for step in steps)
+    balances_after = Counter(step.balance for step in steps)
     closing_balance = next(reversed(balances_after - balances_before), steps[-1].balance)
     opening_balance = next(iter(balances_before - balances_after), closing_balance)
     if len(balances_after) == 1:
@@ -172,10 +170,8 @@ def _scan_for_gaps(day_balances: Iterable[DayBalances], lines: Iterable[StoredLi
     previous_day, previous_ends = date.min, list[int]()
     for day, stated_on_day in sorted(by_day.items()):
         earlier_total = sums[bisect_left(days, day)]
-        opening_offsets, closing_offsets = (
-            [balances.opening - earlier_total for balances in stated_on_day],
-            [balances.closing - earlier_total - day_totals[day] for balances in stated_on_day],
-        )
+        opening_offsets = [balances.opening - earlier_total for balances in stated_on_day]
+        closing_offsets = [balances.closing - earlier_total - day_totals[day] for balances in stated_on_day]
         consistent_offsets = [offset for offset in opening_offsets if offset in closing_offsets]
         continuing_offsets = [offset for offset in opening_offsets if offset in previous_ends]
         begin = (continuing_offsets or consistent_offsets or opening_offsets)[0]

@@ -209,10 +209,8 @@ def _parse_statement(
     closing_balance = _parse_amount(closing_element, f"{location}, closing balance", account_currency)
     number_texts = (_get_text(statement_element, tag) for tag in SEQUENCE_NUMBER_TAGS)
     sequence = next((int(text) for text in number_texts if text.isdecimal() and len(text) <= NUMBER_DIGITS_MAX), None)
-    day, last_day = (
-        _parse_day_element(opening_element, "Dt", location),
-        _parse_day_element(closing_element, "Dt", location),
-    )
+    day = _parse_day_element(opening_element, "Dt", location)
+    last_day = _parse_day_element(closing_element, "Dt", location)
     is_over = _get_text(opening_element, "Tp/CdOrPrtry/Cd") == PREVIOUS_CLOSING_CODE and all(
         line.day > day for line in lines
     )
@@ -273,18 +271,14 @@ def _parse_entry(
             _build_line(day, payment_amount or 0, [element], common_references, entry_text)
             for element, payment_amount in zip(details, payment_amounts, strict=True)
         ]
-    line, charge_marker = (
-        _build_line(day, amount, details, common_references, entry_text),
-        CHARGE_MARKER_BY_CODE.get(_get_text(entry, "BkTxCd/Domn/Fmly/SubFmlyCd")),
-    )
+    line = _build_line(day, amount, details, common_references, entry_text)
+    charge_marker = CHARGE_MARKER_BY_CODE.get(_get_text(entry, "BkTxCd/Domn/Fmly/SubFmlyCd"))
     return [line._replace(charge_marker=charge_marker) if charge_marker else line]
 
 
 def _build_line(day: date, amount: int, details: list[Element], common: list[str], entry_text: str) -> ParsedLine:
-    references, text = (
-        _collect_references(details, common),
-        " ".join([*map(_collect_text, details), entry_text]).strip(),
-    )
+    references = _collect_references(details, common)
+    text = " ".join([*map(_collect_text, details), entry_text]).strip()
     remittances = [element for detail in details for element in _find_all(detail, "RmtInf/Strd")]
     extra_text = [
         _get_text(element)

@@ -201,10 +201,8 @@ def is_opening_balance(account: bytes, first: ParsedStatement, remaining: Sequen
 
     A stored line of that kind may be dated on the statement's first day, so that date is accepted too.
     """
-    variants, digests = (
-        (first, first._replace(is_first_day_over=False)),
-        [hash_line(account, stored_line) for stored_line in remaining],
-    )
+    variants = (first, first._replace(is_first_day_over=False))
+    digests = [hash_line(account, stored_line) for stored_line in remaining]
     return digests in [
         [hash_line(account, stored_line) for stored_line in build_opening_lines(variant)] for variant in variants
     ]
@@ -576,10 +574,8 @@ def _find_contained_statements(
     account: bytes, statements: Iterable[ParsedStatement], lines: Iterable[StoredLine]
 ) -> list[ParsedStatement]:
     """Return the statements whose lines are all among `lines`."""
-    unmatched_counts, contained_statements = (
-        Counter(hash_line(account, stored_line) for stored_line in lines),
-        list[ParsedStatement](),
-    )
+    unmatched_counts = Counter(hash_line(account, stored_line) for stored_line in lines)
+    contained_statements = list[ParsedStatement]()
     for statement in statements:
         digests = Counter(hash_line(account, line) for line in list_lines([statement]))
         if digests and digests <= unmatched_counts:

@@ -424,10 +424,8 @@ def _require_uncorrected(
     if not candidates:
         return
     lines = list(iterate_lines(statements))
-    digests, overlaps = (
-        {hash_line(account, stored_line) for stored_line in lines},
-        is_repeat or len(new_lines) < len(lines),
-    )
+    digests = {hash_line(account, stored_line) for stored_line in lines}
+    overlaps = is_repeat or len(new_lines) < len(lines)
     first_day, last_day = min(stored_line.day for stored_line in lines), max(stored_line.day for stored_line in lines)
     for old_line in candidates:
         if (

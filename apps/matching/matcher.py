@@ -688,11 +688,9 @@ class _Matcher:
             SumTerm(self._days[open_item.lines[0]], -open_item.difference, open_item.entries)
             for open_item in differing_items
         ]
-        reference_index, sums, spare_sums = (
-            LooseReferenceIndex(self._entries, free_entries, _flatten_indexes(spare_parts)),
-            SumSearch(open_parts),
-            SumSearch(spare_parts),
-        )
+        reference_index = LooseReferenceIndex(self._entries, free_entries, _flatten_indexes(spare_parts))
+        sums = SumSearch(open_parts)
+        spare_sums = SumSearch(spare_parts)
         line_sums = SumSearch(
             SumTerm(self._days[index], open_item.difference, (index,)) for index, open_item in unexplained_items.items()
         )
@@ -700,11 +698,9 @@ class _Matcher:
         for open_part in open_parts if len(unexplained_items) > 1 else ():
             for term in line_sums.find_instalments(open_part.amount, open_part.day, len(open_parts)):
                 part_of.setdefault(term.indexes[0], open_part.indexes)
-        explanations, inconclusive_lines, totals = (
-            dict[int, tuple[int, ...]](),
-            set[int](),
-            spare_sums.build_day_totals(),
-        )
+        explanations = dict[int, tuple[int, ...]]()
+        inconclusive_lines = set[int]()
+        totals = spare_sums.build_day_totals()
         for index, item in unexplained_items.items():
             line, own_entries, day = self._lines[index], set(item.entries), self._days[index]
             mentioned_entries = self._find_mentioned_entries(item, reference_index)
@@ -1118,10 +1114,8 @@ class _Matcher:
         Later entries stay if they are accepted matches or repairs, or if they reverse, commit or refer to another
         entry.
         """
-        days, explicit_links = (
-            self._entries.days,
-            (self._accepted_line_by_entry, self._repairs, self._original_by_entry),
-        )
+        days = self._entries.days
+        explicit_links = (self._accepted_line_by_entry, self._repairs, self._original_by_entry)
         return Component(
             component.lines,
             [

@@ -271,10 +271,8 @@ def _parse_booking(
     if match["side"][0] == "R":  # RC is the reversal of a credit.
         is_credit = not is_credit
     customer_reference, bank_reference = (match["ours"] or "").strip(), (match["theirs"] or "").strip()
-    remittance, legacy_remittance = (
-        read_remittance("\n".join(remittance_texts), width),
-        read_legacy_remittance("".join(remittance_texts[:1])),
-    )
+    remittance = read_remittance("\n".join(remittance_texts), width)
+    legacy_remittance = read_legacy_remittance("".join(remittance_texts[:1]))
     references = _unique_references(
         [customer_reference, *remittance.references, bank_reference], REFERENCE_PLACEHOLDERS
     )

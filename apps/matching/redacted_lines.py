@@ -126,10 +126,8 @@ def recognize_redacted(
         return [redacted[id].id for id in ids if id in redacted]
 
     file_counts = Counter(line for line in file_lines if line.amount in amounts)
-    visible_counts, fallbacks = (
-        Counter(hash_line(account, line) for line in lines if line.amount in amounts),
-        dict[bytes, str](),
-    )
+    visible_counts = Counter(hash_line(account, line) for line in lines if line.amount in amounts)
+    fallbacks = dict[bytes, str]()
     for line, file_count in file_counts.items():
         exact_ids = find_ids(digest := hash_line(account, line), derive_hashed_id, line.day, line.amount)
         # Several texts can share an outline. A text that no visible line accounts for is the likeliest.

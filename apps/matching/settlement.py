@@ -652,10 +652,8 @@ def _read_balance_column(
         for row in merge(rows, balance_only_rows, key=lambda row: row.line_number):
             money = _parse_row_amounts(row, mapping, formats)
             if row.cell(title):
-                day, balance = (
-                    _parse_day_cell(row, mapping.column["date"], formats),
-                    _parse_amount_cell(row, title, formats),
-                )
+                day = _parse_day_cell(row, mapping.column["date"], formats)
+                balance = _parse_amount_cell(row, title, formats)
                 steps.extend(
                     [BalanceStep(day, money.gross - money.fee, balance, row.line_number not in balance_only_lines)]
                 )

@@ -66,10 +66,8 @@ class BrokerSink[Log](Sink):
         """
         if batch and self._published_digests is None:
             self._published_digests = self._scan_published(batch) if self.may_be_ahead_of_cursor else set()
-        messages, published_digests = (
-            [(event, self.source.encode(event)) for event in batch],
-            self._published_digests,
-        )
+        messages = [(event, self.source.encode(event)) for event in batch]
+        published_digests = self._published_digests
         return (
             [message for message in messages if _hash_message(message[1]) not in published_digests]
             if published_digests

@@ -202,12 +202,10 @@ class ParquetSink(Sink):
         self._packed_tables: dict[PartitionKey, list[pa.Table]] = {}
         self._unpacked_rows: RowsByPartition = {}
         self.stored_cursor = self._state.cursor
-        self._row_count, self._unpacked_row_count, self._buffer_started_s, self._cursor = (
-            0,
-            0,
-            monotonic(),
-            self._state.cursor,
-        )
+        self._row_count = 0
+        self._unpacked_row_count = 0
+        self._buffer_started_s = monotonic()
+        self._cursor = self._state.cursor
 
     def open(self) -> str | None:
         """Lock the folder, complete any interrupted flush, and return the saved cursor."""
@@ -261,10 +259,8 @@ class ParquetSink(Sink):
         """Buffer the batch, and write files if the buffer is full or old enough."""
         for key, rows in _partition_rows(batch).items():
             self._unpacked_rows.setdefault(key, []).extend(rows)
-            self._row_count, self._unpacked_row_count = (
-                self._row_count + len(rows),
-                self._unpacked_row_count + len(rows),
-            )
+            self._row_count = self._row_count + len(rows)
+            self._unpacked_row_count = self._unpacked_row_count + len(rows)
         if self._unpacked_row_count >= UNPACKED_ROWS_MAX:
             self._pack_rows()
         self._cursor = batch.cursor

@@ -267,11 +267,9 @@ class TableChanges:
     def _apply_account_creation(self, event: Event) -> None:
         account = self._get_or_create_account(event.id, event.ledger)
         account.code, account.flags, account.overdraft_limit = event.code, AccountFlag(event.flags), event.amount
-        account.reference, account.created_at, account.version = (
-            id_or_none(event.reference),
-            to_datetime(event.timestamp),
-            1,
-        )
+        account.reference = id_or_none(event.reference)
+        account.created_at = to_datetime(event.timestamp)
+        account.version = 1
         account.reference_text, account.description = get_event_texts(event)
         account.metadata = event.metadata or None
         account.apply_controls(event.controls or ControlChanges())

@@ -193,10 +193,8 @@ def compare_rows(
             ):
                 mismatch_count += 1
                 reported_mismatches += [mismatch] if len(reported_mismatches) < REPORTED_MISMATCHES_MAX else []
-            transfer_count, expired_count = (
-                transfer_count + len(transfers),
-                expired_count + len(events) - len(transfers),
-            )
+            transfer_count = transfer_count + len(transfers)
+            expired_count = expired_count + len(events) - len(transfers)
     (counts,) = connection.execute(COUNT_TRANSFERS_SQL, [to_datetime(since_ns or 1)] * 2).fetchall()
     for label, count, expected_count in zip(
         ("transfers", "expired reservations"), counts, (transfer_count, expired_count), strict=True
@@ -280,17 +278,15 @@ def _find_creation_mismatches(
 
     The balance comparison reports missing accounts.
     """
-    copied_accounts, expected_rows = (
-        load_accounts(connection, (creation.id for creation in creation_events)) if creation_events else {},
-        TableChanges({}, {}),
+    copied_accounts = (
+        load_accounts(connection, (creation.id for creation in creation_events)) if creation_events else {}
     )
+    expected_rows = TableChanges({}, {})
     for event in creation_events:
         expected_rows.apply_event(event)
         for name in IMMUTABLE_ACCOUNT_FIELDS if event.id in copied_accounts else ():
-            actual, expected_value = (
-                getattr(copied_accounts[event.id], name),
-                getattr(expected_rows.accounts[event.id], name),
-            )
+            actual = getattr(copied_accounts[event.id], name)
+            expected_value = getattr(expected_rows.accounts[event.id], name)
             if actual != expected_value:
                 yield RowMismatch(event.id, name.replace("_", " "), str(actual), str(expected_value))
 
@@ -469,11 +465,9 @@ class _CopyComparison:
 
         The value is None if only PostgreSQL has the account.
         """
-        accounts, suspects, copied_count = (
-            self._client.find_accounts(with_kept=True, owners=self._owners),
-            dict[bytes, ComparedAccount | None](),
-            0,
-        )
+        accounts = self._client.find_accounts(with_kept=True, owners=self._owners)
+        suspects = dict[bytes, ComparedAccount | None]()
+        copied_count = 0
         while page := list(islice(accounts, PAGE_ACCOUNTS)):
             rows = load_accounts(self._connection, (state.id for state in page))
             self._account_count, copied_count = self._account_count + len(page), copied_count + len(rows)

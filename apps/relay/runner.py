@@ -429,11 +429,9 @@ class EventMerger:
     def add(self, batch: EventBatch) -> bool:
         """Buffer a batch of events, and return whether the caller should now call `take`."""
         self._buffered += batch
-        self._last_batch, self._batch_count, self._is_caught_up = (
-            batch,
-            self._batch_count + 1,
-            len(batch) < FULL_BATCH_EVENTS,
-        )
+        self._last_batch = batch
+        self._batch_count = self._batch_count + 1
+        self._is_caught_up = len(batch) < FULL_BATCH_EVENTS
         return self._is_caught_up or self._batch_count >= MERGED_BATCHES_MAX
 
     def take(self, *, flush_all: bool = False) -> tuple[list[Event], str | None]:

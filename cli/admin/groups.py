@@ -99,11 +99,9 @@ def count_crossings(
     cross_group_counts = {
         pair: transfer_count for pair, transfer_count in pair_counts.items() if group_of(pair[0]) != group_of(pair[1])
     }
-    ranked_accounts, unattributed_counts, totals = (
-        list[AccountCrossingStats](),
-        dict(cross_group_counts),
-        _sum_by_account(pair_counts),
-    )
+    ranked_accounts = list[AccountCrossingStats]()
+    unattributed_counts = dict(cross_group_counts)
+    totals = _sum_by_account(pair_counts)
     while unattributed_counts and len(ranked_accounts) < accounts_max:
         crossings = _sum_by_account(unattributed_counts)
         account, crossing_count = max(crossings.items(), key=lambda entry: (entry[1], totals[entry[0]], entry[0]))

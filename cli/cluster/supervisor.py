@@ -410,10 +410,8 @@ class Supervisor:
         if child.group is None or child not in self._serving:
             return
         peers = [node for node in self.nodes if node.group == child.group]
-        catch_up_task, start_s = (
-            asyncio.ensure_future(wait_until_serving(child.address, self.credentials, CAUGHT_UP)),
-            time.monotonic(),
-        )
+        catch_up_task = asyncio.ensure_future(wait_until_serving(child.address, self.credentials, CAUGHT_UP))
+        start_s = time.monotonic()
         leader_seen_s = start_s
         self._update_reload_state(doing=f"{child.name} is catching up")
         try:

@@ -149,10 +149,8 @@ def _print_table(
 ) -> None:
     accounts, columns = [answer.state.account for answer in answers], list(COLUMNS)
     rows = [list(_format_account_row(server, answer.state)) for answer in answers]
-    codes, references = (
-        [read_chart_for_display(server).format_code(account.code) if account.code else "" for account in accounts],
-        [format_reference(account) for account in accounts],
-    )
+    codes = [read_chart_for_display(server).format_code(account.code) if account.code else "" for account in accounts]
+    references = [format_reference(account) for account in accounts]
     remaining_limits = {
         name: [_format_left_today(server, answer.state, side) for answer in answers]
         for name, side in (("left today", "debit"), ("room today", "credit"))
@@ -545,11 +543,9 @@ def list_accounts(
 
     Example: `posting-engine accounts list --ledger EUR --balance-min 10000`
     """
-    ledger_number, missing_groups, read_at = (
-        server.ledger(ledger).number if ledger else 0,
-        set[int](),
-        dict[int, ReadPoint](),
-    )
+    ledger_number = server.ledger(ledger).number if ledger else 0
+    missing_groups = set[int]()
+    read_at = dict[int, ReadPoint]()
     unavailable: list[AccountAnswer] = []
     account_codes = parse_codes(codes, read_chart_for_display(server)) if codes else ()
     lowest_balance = _parse_balance_bound(server, ledger_number, balance_min, "--balance-min")

@@ -175,10 +175,8 @@ def search_transfers(server: Server, request: ListTransfersRequest, limit: int) 
             yield from page.transfers
 
     transfers, more_follow = take_first(limit, iter_transfers())
-    missing_groups, read_at = (
-        {group for page in responses for group in page.missing},
-        [point for page in responses for point in page.read_at],
-    )
+    missing_groups = {group for page in responses for group in page.missing}
+    read_at = [point for page in responses for point in page.read_at]
     is_stale = request.consistency.WhichOneof("level") == "stale"
     if not (missing_groups or is_stale or any(page.undecided for page in responses)):
         return TransferSearchResult(transfers, more_follow, [], "", read_at)

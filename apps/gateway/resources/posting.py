@@ -151,10 +151,8 @@ async def reverse_transfer(call: Call, body: inputs.NewReversal) -> outputs.Rece
 async def _post_dependent(
     call: Call, kind: Kind, body: inputs.DependentTransfer, conditions: list[inputs.Condition]
 ) -> outputs.Receipt:
-    id, parties = (
-        call.choose_id(body.id),
-        await _find_parties(call, body, "transfer" if kind is Kind.REVERSE else "hold"),
-    )
+    id = call.choose_id(body.id)
+    parties = await _find_parties(call, body, "transfer" if kind is Kind.REVERSE else "hold")
     return await _post(call, _prepare_posting(id, kind, parties, body, call.path_id), conditions)
 
 

@@ -61,9 +61,7 @@ async def _read_last_fee_months(client: AsyncClient) -> dict[tuple[int, int, str
     async for page in client.account_pages(reference=f"{JOB_NOTE_PREFIX}fees"):
         for note in filter(is_note, page):
             if parts := _FEE_NOTE.match(note.description):
-                key, month = (
-                    (note.ledger, int(parts["code"]), parts["name"]),
-                    date.fromisoformat(f"{parts['month']}-01"),
-                )
+                key = (note.ledger, int(parts["code"]), parts["name"])
+                month = date.fromisoformat(f"{parts['month']}-01")
                 months[key] = max(month, months.get(key, month))
     return months

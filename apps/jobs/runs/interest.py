@@ -216,11 +216,9 @@ def build_accruals(server: Server, product: InterestProduct, days: Sequence[date
         days_to_accrue = {last_accrued_day: refused_days[-1], **days_to_accrue}
     accrued_total, rows, texts = sum(before.amounts.values()), [_NO_ROWS], dict[bytes, bytes]()
     for last_day, sums in _load_day_sums(server, product, list(days_to_accrue)) if days_to_accrue else ():
-        date_weights, first_day, day = (
-            compute_weights(product.terms, last_day),
-            product.terms[0].since,
-            days_to_accrue[last_day],
-        )
+        date_weights = compute_weights(product.terms, last_day)
+        first_day = product.terms[0].since
+        day = days_to_accrue[last_day]
         total = sum(
             amount * date_weights[(value_date - first_day).days]
             for value_date, amount in sums.items()

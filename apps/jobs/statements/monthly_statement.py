@@ -267,10 +267,8 @@ class ValueDates:
         past_days = [*earlier_days, *business_days.closed]
         self._days = [date.fromisoformat(business_day.date).toordinal() for business_day in past_days]
         self._cutoffs_ns = [business_day.cut for business_day in past_days]
-        self._next_open_day, self._calendar = (
-            date.fromisoformat(business_days.next.date).toordinal(),
-            read_days_message(business_days).calendar,
-        )
+        self._next_open_day = date.fromisoformat(business_days.next.date).toordinal()
+        self._calendar = read_days_message(business_days).calendar
 
     def apply(self, entry: Entry, interest_payer_id: bytes | None) -> Entry:
         """Return the entry with `effective_at` set to its value date.

@@ -127,12 +127,10 @@ class MatchingSession:
 
         `read_options` supplies facts that statement files do not state themselves, such as their encoding.
         """
-        self._server, self._client, self._options, self._read_options = (
-            server,
-            client,
-            options,
-            read_options or ReadOptions(),
-        )
+        self._server = server
+        self._client = client
+        self._options = options
+        self._read_options = read_options or ReadOptions()
         self.statement_ledger = StatementLedger(
             client,
             options.account,
@@ -159,14 +157,10 @@ class MatchingSession:
             self.statement_ledger.load_statement_numbers()
         )  # Read first, because numbers are stored after their lines.
         self.lines = self.statement_ledger.load_lines()
-        self.files, self.bank_account_numbers = (
-            self.statement_ledger.load_files(),
-            self.statement_ledger.load_bank_account_numbers(),
-        )
-        self._zero_balance_day, self._day_balances = (
-            self.statement_ledger.load_zero_balance_day(),
-            self.statement_ledger.load_day_balances(),
-        )
+        self.files = self.statement_ledger.load_files()
+        self.bank_account_numbers = self.statement_ledger.load_bank_account_numbers()
+        self._zero_balance_day = self.statement_ledger.load_zero_balance_day()
+        self._day_balances = self.statement_ledger.load_day_balances()
         if (stored_side := self.statement_ledger.load_money_in_side()) and stored_side is not self.money_in_side:
             self.money_in_side = stored_side
             self.clear_entries()
@@ -409,11 +403,9 @@ class MatchingSession:
         turnover = sum(abs(line.amount) for line in chain(self.lines, new_lines))
         if not taken_ids and (not is_bank_line(new_lines[0]) or self.statement_ledger.load_turnover() == turnover):
             return
-        new_ids, known_ids, current_lines = (
-            {line.id for line in new_lines} - taken_ids,
-            {line.id for line in self.lines},
-            self.statement_ledger.load_lines(),
-        )
+        new_ids = {line.id for line in new_lines} - taken_ids
+        known_ids = {line.id for line in self.lines}
+        current_lines = self.statement_ledger.load_lines()
         after_foreign = dropwhile(
             lambda line: line.id in new_ids or line.id in known_ids or not (is_bank_line(line) or line.id in taken_ids),
             current_lines,
@@ -686,10 +678,8 @@ class MatchingSession:
     def reconcile(self) -> Reconciliation:
         """Read the account's new ledger entries, and match all its entries with the imported bank statement lines."""
         self._read_entries()
-        accepted_pairs, coverage_end = (
-            self.statement_ledger.load_accepted_pairs(),
-            last_covered_day(self.statement_numbers),
-        )
+        accepted_pairs = self.statement_ledger.load_accepted_pairs()
+        coverage_end = last_covered_day(self.statement_numbers)
         grace_days, withdrawn = self._options.grace_days, self.statement_ledger.withdrawn.values()
         match = partial(
             match_lines,
