@@ -8,10 +8,10 @@ from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from decimal import Context, Decimal
-from itertools import accumulate, chain
+from itertools import accumulate, batched, chain
 from typing import Final, NamedTuple
 
-from apps.beancount.connection import call_engine
+from apps.beancount.connection import call_engine, read_account_answers
 from apps.beancount.decompose import ROUNDING, TRADING
 from apps.beancount.plan import PlannedAccount
 from apps.beancount.previous_imports import ImportedLegs
@@ -21,8 +21,6 @@ from postingengine.common import wire
 from postingengine.common.amounts import signed
 from postingengine.sending.balancer import Endpoints
 from postingengine.v1.posting_service_pb2 import (
-    GetAccountsRequest,
-    GetAccountsResponse,
     GetBalanceAtRequest,
     GetBalanceAtResponse,
 )
@@ -109,13 +107,9 @@ class BalanceReader:
     async def read_balances(self) -> dict[tuple[str, str], Decimal]:
         """Return the current balance of every account in the import, keyed by (Beancount account name, commodity)."""
         balances: dict[tuple[str, str], Decimal] = {}
-        for start_index in range(0, len(self._accounts), ACCOUNTS_PER_READ_MAX):
-            batch = self._accounts[start_index : start_index + ACCOUNTS_PER_READ_MAX]
-            request = GetAccountsRequest(ids=[planned_account.id for planned_account in batch])
-            response = await call_engine(
-                self._endpoints, wire.GET_ACCOUNTS, request, GetAccountsResponse, lambda reply: reply.accounts
-            )
-            for account, result in zip(batch, response.accounts, strict=True):
+        for batch in batched(self._accounts, ACCOUNTS_PER_READ_MAX, strict=False):
+            answers = await read_account_answers(self._endpoints, [account.id for account in batch])
+            for account, result in zip(batch, answers, strict=True):
                 balances[account.key] = self._to_beancount_amount(
                     signed(result.state.balances.balance), account.key.commodity
                 )

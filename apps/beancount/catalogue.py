@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterable, Sequence
 from pathlib import Path
 from typing import Final
 
-from apps.beancount.connection import call_engine
+from apps.beancount.connection import call_engine, create_accounts, read_account_answers
 from apps.beancount.plan import hash_values
 from engine.core.outcomes import is_conflict
 from engine.exit_codes import EngineStopped, ExitCode
@@ -19,12 +19,6 @@ from postingengine.sending.balancer import Endpoints
 from postingengine.v1.account_pb2 import Account, AccountFlag
 from postingengine.v1.admin_service_pb2 import AuditRequest, AuditResponse, ListOpenRequest, ListOpenResponse
 from postingengine.v1.outcome_pb2 import Outcome
-from postingengine.v1.posting_service_pb2 import (
-    CreateAccountsRequest,
-    CreateAccountsResponse,
-    GetAccountsRequest,
-    GetAccountsResponse,
-)
 
 RECORDS_PER_READ: Final = 64
 SEVERAL_FILES_ORIGIN: Final = "several"
@@ -53,14 +47,8 @@ class ImportCatalogue:
         while True:
             first_index = len(self._starts)
             ids = [self._start_id(record_index) for record_index in range(first_index, first_index + RECORDS_PER_READ)]
-            response = await call_engine(
-                self._endpoints,
-                wire.GET_ACCOUNTS,
-                GetAccountsRequest(ids=ids),
-                GetAccountsResponse,
-                lambda references: references.accounts,
-            )
-            references = [result.state.account.reference for result in response.accounts if result.HasField("state")]
+            answers = await read_account_answers(self._endpoints, ids)
+            references = [result.state.account.reference for result in answers if result.HasField("state")]
             self._starts += references
             if len(references) < RECORDS_PER_READ:
                 return self._starts
@@ -81,14 +69,8 @@ class ImportCatalogue:
         of several files.
         """
         ids = [self._origin_id(self._path), self._origin_id(SEVERAL_FILES_ORIGIN)]
-        response = await call_engine(
-            self._endpoints,
-            wire.GET_ACCOUNTS,
-            GetAccountsRequest(ids=ids),
-            GetAccountsResponse,
-            lambda reply: reply.accounts,
-        )
-        from_here, from_several = (result.HasField("state") for result in response.accounts)
+        answers = await read_account_answers(self._endpoints, ids)
+        from_here, from_several = (answer.HasField("state") for answer in answers)
         return from_here, from_several
 
     async def add_origin(self, *, several: bool) -> None:
@@ -108,11 +90,7 @@ class ImportCatalogue:
         account = Account(
             id=note, ledger=self._ledger, flags=[AccountFlag.ACCOUNT_FLAG_FROZEN], reference=reference, kept_by="import"
         )
-        request = CreateAccountsRequest(accounts=[account])
-        response = await call_engine(
-            self._endpoints, wire.CREATE_ACCOUNTS, request, CreateAccountsResponse, lambda reply: reply.results
-        )
-        (result,) = response.results
+        (result,) = await create_accounts(self._endpoints, [account])
         if result.outcome == Outcome.OUTCOME_ACCOUNT_CREATED or is_conflict(result.outcome):
             return bool(result.outcome == Outcome.OUTCOME_ACCOUNT_CREATED)
         raise EngineStopped(

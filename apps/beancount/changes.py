@@ -4,20 +4,19 @@ imports posted.
 
 from collections.abc import Mapping, Sequence
 from enum import Enum
+from itertools import batched
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from apps.beancount.catalogue import ImportCatalogue, find_connected_accounts
-from apps.beancount.connection import call_engine
+from apps.beancount.connection import read_account_answers
 from apps.beancount.decompose import ROUNDING, TRADING, AccountKey
 from apps.beancount.plan import ImportPlan, PlannedTransfer, hash_values, make_plan, plan_account
 from apps.beancount.previous_imports import ImportedLegs, PreviousImports, build_reversal_chain
 from apps.beancount.source import BeancountFile
 from engine.core.bounds import BATCH_TRANSFERS_MAX
 from engine.exit_codes import EngineStopped, ExitCode
-from postingengine.common import wire
 from postingengine.sending.balancer import Endpoints
-from postingengine.v1.posting_service_pb2 import GetAccountsRequest, GetAccountsResponse
 
 BOOK_MISMATCH_ADVICE: Final = (
     "pass --book NAME if this is a different set of books, --gone reverse if you deleted those transactions, or "
@@ -178,10 +177,7 @@ class ImportComparison:
     async def _filter_existing(self, accounts: Sequence[bytes]) -> set[bytes]:
         """Return the ids of those accounts that exist."""
         existing_ids = set[bytes]()
-        for start_index in range(0, len(accounts), BATCH_TRANSFERS_MAX):
-            request = GetAccountsRequest(ids=accounts[start_index : start_index + BATCH_TRANSFERS_MAX])
-            response = await call_engine(
-                self._endpoints, wire.GET_ACCOUNTS, request, GetAccountsResponse, lambda reply: reply.accounts
-            )
-            existing_ids |= {result.state.account.id for result in response.accounts if result.HasField("state")}
+        for batch in batched(accounts, BATCH_TRANSFERS_MAX, strict=False):
+            answers = await read_account_answers(self._endpoints, batch)
+            existing_ids |= {answer.state.account.id for answer in answers if answer.HasField("state")}
         return existing_ids

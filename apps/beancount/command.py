@@ -15,9 +15,8 @@ from apps.beancount.posting import PostingPace
 from apps.beancount.source import BeancountFile, read_source
 from engine.core.bounds import BATCH_TRANSFERS_MAX
 from engine.core.settings import Ledger
-from engine.formatting import escape_for_terminal
 from operations.common.connection import LedgerInfo, Server
-from operations.common.output import json_option, print_json, print_table, progress_bar
+from operations.common.output import json_option, print_json, print_note, print_table, progress_bar
 from operations.common.settings_changes import build_add_ledger_request, require_in_use
 from operations.common.values import format_amount, format_timestamp, id_text
 from operations.options.common import with_server
@@ -134,7 +133,7 @@ def _add_missing_ledgers(server: Server, source: BeancountFile, *, dry_run: bool
     """Add and announce the ledgers that the file needs. In a dry run, return them instead of adding them."""
     missing_ledgers = find_missing_ledgers(source, list(server.ledgers.values()))
     for code, scale in missing_ledgers.items():
-        click.echo(escape_for_terminal(f"new ledger: {code}:{scale}"), err=True)
+        print_note(f"new ledger: {code}:{scale}")
         if not dry_run:
             require_in_use(server.call(server.admin.AddLedger, build_add_ledger_request(Ledger(0, code, scale))))
     if not dry_run:
@@ -166,12 +165,7 @@ async def _run_import(
         reversals = _describe_reversals(server, importer, changes)
         click.echo(f"new transactions: {changes.new_count}; to be reversed: {len(changes.reversals)}", err=True)
         for reversal in reversals:
-            click.echo(
-                escape_for_terminal(
-                    "  reversing {date}: {amount} {commodity} from {credit} to {debit}".format(**reversal)
-                ),
-                err=True,
-            )
+            print_note("  reversing {date}: {amount} {commodity} from {credit} to {debit}".format(**reversal))
         if changes.disconnected_count:
             message = (
                 f"{changes.disconnected_count} transactions from an earlier import of {file} remain posted on "

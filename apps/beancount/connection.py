@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
+from operator import attrgetter
 from typing import Any, Final
 
 import grpc
@@ -12,12 +13,20 @@ from engine.exit_codes import EngineStopped, ExitCode
 from operations.common.connection import build_size_limit_error, format_status
 from postingengine import Fault
 from postingengine.certificates import Shown
+from postingengine.common import wire
 from postingengine.common.faults import MESSAGE_TOO_LARGE
 from postingengine.faults import decode_status
 from postingengine.sending.balancer import Endpoints
 from postingengine.sending.endpoints import Endpoint
 from postingengine.sending.retry import Attempts
 from postingengine.sending.stream import AttemptFailed
+from postingengine.v1.account_pb2 import Account, AccountAnswer, AccountResult
+from postingengine.v1.posting_service_pb2 import (
+    CreateAccountsRequest,
+    CreateAccountsResponse,
+    GetAccountsRequest,
+    GetAccountsResponse,
+)
 
 FIRST_ATTEMPT_S: Final = 30.0
 """Timeout for the first attempt of a call. It is long, because an audit reads every account."""
@@ -60,6 +69,20 @@ async def call_engine[Response: Message](
         return await Attempts(endpoints, deadline_s, changes=False, first_attempt_s=FIRST_ATTEMPT_S).run(attempt)
     except Fault as fault:
         raise build_import_error(fault, "the import cannot continue", RETRY_TIMEOUT_S) from fault
+
+
+async def read_account_answers(endpoints: Endpoints, ids: Sequence[bytes]) -> Sequence[AccountAnswer]:
+    """Read one batch of accounts. The answer for an unknown account has no `state`. Raise `EngineStopped`."""
+    request = GetAccountsRequest(ids=ids)
+    response = await call_engine(endpoints, wire.GET_ACCOUNTS, request, GetAccountsResponse, attrgetter("accounts"))
+    return response.accounts
+
+
+async def create_accounts(endpoints: Endpoints, accounts: Sequence[Account]) -> Sequence[AccountResult]:
+    """Create one batch of accounts, and return their results. Raise `EngineStopped`."""
+    request = CreateAccountsRequest(accounts=accounts)
+    reply = await call_engine(endpoints, wire.CREATE_ACCOUNTS, request, CreateAccountsResponse, attrgetter("results"))
+    return reply.results
 
 
 def build_import_error(fault: Fault, rejection: str, timeout_s: float) -> EngineStopped:

@@ -90,20 +90,14 @@ def _net_accounts(amounts: AccountAmounts) -> AccountAmounts:
 
     The net posting takes the place of the account's first posting.
     """
-    on_both_sides = {account for account, units in amounts if units > 0} & {
-        account for account, units in amounts if units < 0
-    }
+    debited = {account for account, units in amounts if units > 0}
+    credited = {account for account, units in amounts if units < 0}
     netted_amounts: AccountAmounts = []
     for account, units in amounts:
-        if account not in on_both_sides:
+        if account not in debited or account not in credited:
             netted_amounts.append((account, units))
         elif all(account != netted_account for netted_account, _ in netted_amounts):
-            netted_amounts.append(
-                (
-                    account,
-                    sum(posting_amount for posting_account, posting_amount in amounts if posting_account == account),
-                )
-            )
+            netted_amounts.append((account, sum(amount for name, amount in amounts if name == account)))
     return [(account, units) for account, units in netted_amounts if units]
 
 

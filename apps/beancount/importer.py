@@ -4,13 +4,14 @@ balances.
 
 from collections.abc import Mapping, Sequence
 from decimal import Decimal
+from itertools import batched
 from pathlib import Path
 from typing import NamedTuple
 
 from apps.beancount.assertions import EXACT_CONTEXT, BalanceReader, FailedAssertion, KeptTransactions, compare_balances
 from apps.beancount.catalogue import wait_until_settled
 from apps.beancount.changes import BookOptions, ImportChanges, ImportComparison
-from apps.beancount.connection import call_engine
+from apps.beancount.connection import create_accounts
 from apps.beancount.plan import ImportPlan, PlannedAccount, compute_required_scales, make_plan
 from apps.beancount.posting import ChainPoster, PostingPace, ProgressCallback
 from apps.beancount.source import Balances, BeancountFile, SourceLocation
@@ -19,11 +20,9 @@ from engine.exit_codes import EngineStopped, ExitCode
 from operations.common.conflicts import CONFLICT_NAME_PREFIX, format_conflict_warning
 from operations.common.connection import LedgerInfo, enum_value_name
 from operations.common.values import decimal_places
-from postingengine.common import wire
 from postingengine.sending.balancer import Endpoints
 from postingengine.v1.account_pb2 import Account
 from postingengine.v1.outcome_pb2 import Outcome
-from postingengine.v1.posting_service_pb2 import CreateAccountsRequest, CreateAccountsResponse
 
 
 class ImportReport(NamedTuple):
@@ -171,8 +170,7 @@ class BeancountImport:
     async def _create_accounts(self, accounts: Sequence[PlannedAccount], numbers: Mapping[str, int]) -> int:
         """Create the accounts that do not exist yet, and return how many were created."""
         created_count = 0
-        for start_index in range(0, len(accounts), BATCH_TRANSFERS_MAX):
-            batch = accounts[start_index : start_index + BATCH_TRANSFERS_MAX]
+        for batch in batched(accounts, BATCH_TRANSFERS_MAX, strict=False):
             messages = [
                 Account(
                     id=planned_account.id,
@@ -182,14 +180,7 @@ class BeancountImport:
                 )
                 for planned_account in batch
             ]
-            response = await call_engine(
-                self._endpoints,
-                wire.CREATE_ACCOUNTS,
-                CreateAccountsRequest(accounts=messages),
-                CreateAccountsResponse,
-                lambda reply: reply.results,
-            )
-            for account, result in zip(batch, response.results, strict=True):
+            for account, result in zip(batch, await create_accounts(self._endpoints, messages), strict=True):
                 if result.outcome != Outcome.OUTCOME_ACCOUNT_CREATED:
                     message = (
                         f"account {account.key.name} was not created: {Outcome.Name(result.outcome)}; `posting-engine "

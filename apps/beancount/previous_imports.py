@@ -6,6 +6,7 @@ its transaction and its id is derived from that hash.
 
 import asyncio
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from itertools import batched
 from typing import Final, NamedTuple
 
 from apps.beancount.connection import call_engine
@@ -175,20 +176,15 @@ class PreviousImports:
 
     async def _read_transfers(self, ids: list[bytes]) -> dict[bytes, ImportedLeg]:
         """Read the transfers with these ids, omitting those that do not exist."""
-        batches = [
-            ids[start_index : start_index + IDS_PER_READ_MAX] for start_index in range(0, len(ids), IDS_PER_READ_MAX)
-        ]
+        batches = batched(ids, IDS_PER_READ_MAX, strict=False)
         results = await asyncio.gather(*map(self._read_transfer_batch, batches))
         return {leg.id: leg for batch in results for leg in batch}
 
-    async def _read_transfer_batch(self, ids: list[bytes]) -> list[ImportedLeg]:
+    async def _read_transfer_batch(self, ids: Sequence[bytes]) -> list[ImportedLeg]:
+        request = GetTransfersRequest(ids=ids)
         async with self._permits:
             response = await call_engine(
-                self._endpoints,
-                wire.GET_TRANSFERS,
-                GetTransfersRequest(ids=ids),
-                GetTransfersResponse,
-                lambda reply: reply.transfers,
+                self._endpoints, wire.GET_TRANSFERS, request, GetTransfersResponse, lambda reply: reply.transfers
             )
         return [to_imported_leg(result.stored) for result in response.transfers if result.HasField("stored")]
 
