@@ -2,7 +2,7 @@
 
 import re
 from collections.abc import Awaitable, Callable
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, get_type_hints
 from urllib.parse import unquote
 
 from msgspec import Struct
@@ -125,3 +125,11 @@ class Operation(NamedTuple):
         if self.own_role or self.method == "GET":
             return self.own_role or "read"
         return "accounts" if self.path.startswith("/v1/accounts") else "post"
+
+
+def build_operation(
+    method: str, path: str, handler: Callable[[Call, Any], Awaitable[Any]], status: int = 200, **options: Any
+) -> Operation:
+    """Return an operation with the input and output types of its handler's signature."""
+    _, input_type, output_type = get_type_hints(handler).values()
+    return Operation(method, path, handler, input_type, output_type, status, **options)

@@ -9,7 +9,7 @@ from msgspec import UNSET
 from apps.gateway import inputs, outputs
 from apps.gateway.conflicts import describe_refused_accounts, describe_refused_command
 from apps.gateway.dates import RequestDates
-from apps.gateway.operations import Call, Operation
+from apps.gateway.operations import Call, build_operation
 from apps.gateway.paging import read_first_page
 from apps.gateway.problems import (
     ProblemError,
@@ -424,24 +424,13 @@ def _render_entry(entry: Entry, ledger: Ledger) -> outputs.Entry:
 
 
 OPERATIONS: Final = (
-    Operation("POST", "/v1/accounts", create_account, inputs.NewAccount, outputs.AccountReceipt, 201),
-    Operation("GET", "/v1/accounts", list_accounts, inputs.AccountQuery, outputs.AccountList),
-    Operation(
-        "POST",
-        "/v1/accounts/batches",
-        create_accounts,
-        inputs.NewAccounts,
-        outputs.AccountBatchReceipt,
-        takes_key=False,
-    ),
-    Operation("GET", "/v1/accounts/{account}", get_account, inputs.SingleAccountQuery, outputs.Account),
-    Operation(
-        "POST", "/v1/accounts/{account}/updates", update_account, inputs.NewAccountUpdate, outputs.AccountReceipt, 201
-    ),
-    Operation("GET", "/v1/accounts/{account}/statement", get_statement, inputs.StatementQuery, outputs.EntryList),
-    Operation(
-        "GET", "/v1/accounts/{account}/history", get_account_history, inputs.AccountHistoryQuery, outputs.AccountHistory
-    ),
-    Operation("GET", "/v1/accounts/{account}/balance", get_past_balance, inputs.BalanceQuery, outputs.PastBalance),
-    Operation("GET", "/v1/ledgers", list_ledgers, inputs.Input, outputs.LedgerList),
+    build_operation("POST", "/v1/accounts", create_account, 201),
+    build_operation("GET", "/v1/accounts", list_accounts),
+    build_operation("POST", "/v1/accounts/batches", create_accounts, takes_key=False),
+    build_operation("GET", "/v1/accounts/{account}", get_account),
+    build_operation("POST", "/v1/accounts/{account}/updates", update_account, 201),
+    build_operation("GET", "/v1/accounts/{account}/statement", get_statement),
+    build_operation("GET", "/v1/accounts/{account}/history", get_account_history),
+    build_operation("GET", "/v1/accounts/{account}/balance", get_past_balance),
+    build_operation("GET", "/v1/ledgers", list_ledgers),
 )

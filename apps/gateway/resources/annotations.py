@@ -5,7 +5,7 @@ from typing import Final
 from msgspec import UNSET
 
 from apps.gateway import inputs, outputs
-from apps.gateway.operations import Call, Operation
+from apps.gateway.operations import Call, build_operation
 from apps.gateway.problems import ProblemError, build_problem
 from operations.common.annotations import explain_refusal
 from postingengine import AnnotationOutcome, AnnotationResult, AnnotationRevision
@@ -72,10 +72,7 @@ def render_change(change: AnnotationRevision) -> outputs.AnnotationChange:
     )
 
 
-OPERATIONS: Final = tuple(
-    Operation("POST", path, handler, body_type, outputs.AnnotationReceipt, 201, own_role="annotate")
-    for path, handler, body_type in (
-        ("/v1/transfers/{transfer}/annotations", annotate_transfer, inputs.NewAnnotations),
-        ("/v1/transfers/{transfer}/redaction", redact_transfer, inputs.TransferChange),
-    )
+OPERATIONS: Final = (
+    build_operation("POST", "/v1/transfers/{transfer}/annotations", annotate_transfer, 201, own_role="annotate"),
+    build_operation("POST", "/v1/transfers/{transfer}/redaction", redact_transfer, 201, own_role="annotate"),
 )

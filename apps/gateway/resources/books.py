@@ -4,7 +4,7 @@ from collections.abc import Collection
 from typing import Final
 
 from apps.gateway import inputs, outputs
-from apps.gateway.operations import Call, Operation
+from apps.gateway.operations import Call, build_operation
 from apps.gateway.problems import invalid_field, quote_value
 from apps.gateway.values import parse_date
 from operations.common.chart import ChartOfAccounts
@@ -89,13 +89,8 @@ def _render_settings(settings: BookSettings) -> outputs.BookSettings:
 
 
 OPERATIONS: Final = (
-    Operation("GET", "/v1/books", get_book_settings, inputs.Input, outputs.BookSettings),
-    *(
-        Operation("POST", f"/v1/books/{name}", handler, body, outputs.BookSettings, takes_key=False, own_role=role)
-        for name, handler, body, role in (
-            ("chart", set_chart, inputs.ChartChange, "operate"),
-            ("lock", lock_period, inputs.LockChange, "operate"),
-            ("unlock", unlock_period, inputs.LockChange, "unlock"),
-        )
-    ),
+    build_operation("GET", "/v1/books", get_book_settings),
+    build_operation("POST", "/v1/books/chart", set_chart, takes_key=False, own_role="operate"),
+    build_operation("POST", "/v1/books/lock", lock_period, takes_key=False, own_role="operate"),
+    build_operation("POST", "/v1/books/unlock", unlock_period, takes_key=False, own_role="unlock"),
 )

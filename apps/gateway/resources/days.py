@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from apps.gateway import inputs, outputs
-from apps.gateway.operations import DAY_PARAMETER, Call, Operation
+from apps.gateway.operations import DAY_PARAMETER, Call, build_operation
 from apps.gateway.problems import request_error
 from apps.gateway.resources.books import DEFAULT_AUTHOR
 from apps.gateway.values import KIND_NAMES, parse_date
@@ -47,11 +47,8 @@ async def get_day_report(call: Call, query: inputs.DayReportQuery) -> outputs.Da
     day = parse_date(call.path_text, DAY_PARAMETER)
     known_at = None if query.known_at is None else parse_date(query.known_at, "known_at")
     if _turns.locked():
-        raise request_error(
-            429,
-            "OVERLOADED",
-            f"{CONCURRENT_REPORTS_MAX} day reports are already being read, which is the limit: retry later",
-        )
+        message = f"{CONCURRENT_REPORTS_MAX} day reports are already being read, which is the limit: retry later"
+        raise request_error(429, "OVERLOADED", message)
     async with _turns:
         report = await call.session.client.day_report(day, known_at=known_at, timeout_s=REPORT_TIMEOUT_S)
     return outputs.DayReport(
@@ -103,11 +100,7 @@ def _render_late_transfer(transfer: LateTransfer) -> outputs.LateTransfer:
 
 
 OPERATIONS: Final = (
-    Operation("GET", "/v1/days", list_days, inputs.Input, outputs.Days),
-    Operation(
-        "POST", "/v1/days/{day}/close", close_day, inputs.DayClosing, outputs.Day, takes_key=False, own_role="operate"
-    ),
-    Operation(
-        "GET", "/v1/days/{day}/report", get_day_report, inputs.DayReportQuery, outputs.DayReport, own_role="audit"
-    ),
+    build_operation("GET", "/v1/days", list_days),
+    build_operation("POST", "/v1/days/{day}/close", close_day, takes_key=False, own_role="operate"),
+    build_operation("GET", "/v1/days/{day}/report", get_day_report, own_role="audit"),
 )

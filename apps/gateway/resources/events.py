@@ -30,7 +30,7 @@ from apps.gateway.resources.annotations import render_change
 from apps.gateway.sessions import Session
 from apps.gateway.values import format_flags, format_optional_id, format_reference
 from operations.common.account_changes import name_balance_limit
-from operations.common.event_stream import ANNOTATION_EVENT_KINDS
+from operations.common.event_stream import ACCOUNT_EVENT_KINDS, ANNOTATION_EVENT_KINDS
 from postingengine import (
     AMOUNT_ALL,
     NO_LIMIT,
@@ -62,7 +62,6 @@ STALLED_WRITE_S: Final = 1.0
 """Time after which a blocked write closes the stream from the cluster, so that a stalled caller holds no backlog."""
 
 _TRANSFER_EVENT_KINDS: Final = frozenset({EventKind.EXPIRE, *(EventKind[kind.name] for kind in Kind)})
-_ACCOUNT_EVENT_KINDS: Final = (EventKind.CREATE_ACCOUNT, EventKind.UPDATE_ACCOUNT)
 _HEADERS: Final = [
     (b"content-type", CONTENT_TYPE.encode()),
     (b"x-accel-buffering", b"no"),  # Otherwise nginx holds the events back.
@@ -240,7 +239,7 @@ async def _wait_for_disconnect(receive: Receive) -> None:
 
 
 async def _render_event(session: Session, event: Event) -> outputs.Event:
-    is_transfer, is_account = event.kind in _TRANSFER_EVENT_KINDS, event.kind in _ACCOUNT_EVENT_KINDS
+    is_transfer, is_account = event.kind in _TRANSFER_EVENT_KINDS, event.kind in ACCOUNT_EVENT_KINDS
     names_transfer = is_transfer or event.kind in ANNOTATION_EVENT_KINDS
     has_ledger = (names_transfer or is_account) and event.ledger != 0
     ledger = await session.ledger_by_number(

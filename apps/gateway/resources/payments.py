@@ -11,7 +11,7 @@ from apps.gateway import payment_types as types
 from apps.gateway.conflicts import describe_refused_transfers
 from apps.gateway.inputs import Input
 from apps.gateway.message_types import fill_message, render_message
-from apps.gateway.operations import Call, Operation
+from apps.gateway.operations import Call, Operation, build_operation
 from apps.gateway.outputs import Problem
 from apps.gateway.problems import ProblemError, invalid_field
 from apps.gateway.values import NO_ID, parse_metadata_filter
@@ -265,7 +265,7 @@ OPERATIONS: Final = (
     *_build_operations("splits", create_split, types.NewSplit),
     *_build_operations("transfers/{transfer}/refunds", refund_chain, types.NewRefund),
     _build_operations("holds/{hold}/adjust", adjust_hold, types.NewPaymentAdjustment)[1],  # `posting` has the write.
-    Operation("GET", "/v1/payments", list_payments, types.PaymentQuery, types.PaymentList),
-    Operation("GET", "/v1/payments/{payment}", get_payment, Input, types.Payment),
-    Operation("GET", "/v1/accounts/{account}/statement/lines", list_statement_lines, types.LineQuery, types.LineList),
+    build_operation("GET", "/v1/payments", list_payments),
+    build_operation("GET", "/v1/payments/{payment}", get_payment),
+    build_operation("GET", "/v1/accounts/{account}/statement/lines", list_statement_lines),
 )

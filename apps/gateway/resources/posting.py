@@ -12,7 +12,7 @@ from msgspec import UNSET
 
 from apps.gateway import inputs, outputs
 from apps.gateway.conflicts import describe_refused_transfers
-from apps.gateway.operations import IDEMPOTENCY_KEY, Call, Operation
+from apps.gateway.operations import IDEMPOTENCY_KEY, Call, build_operation
 from apps.gateway.problems import (
     ProblemError,
     get_problem,
@@ -421,12 +421,12 @@ def _build_receipt(posting: Posting, result: Result) -> outputs.Receipt:
 
 
 OPERATIONS: Final = (
-    Operation("POST", "/v1/transfers", create_transfer, inputs.NewTransfer, outputs.Receipt, 201),
-    Operation("POST", "/v1/transfers/{transfer}/reversals", reverse_transfer, inputs.NewReversal, outputs.Receipt, 201),
-    Operation("POST", "/v1/holds", create_hold, inputs.NewHold, outputs.Receipt, 201),
-    Operation("POST", "/v1/holds/{hold}/commit", commit_hold, inputs.NewCommit, outputs.Receipt, 201),
-    Operation("POST", "/v1/holds/{hold}/release", release_hold, inputs.NewRelease, outputs.Receipt, 201),
-    Operation("POST", "/v1/holds/{hold}/adjust", adjust_hold, inputs.NewAdjustment, outputs.Receipt, 201),
-    Operation("POST", "/v1/chains", create_chain, inputs.NewTransfers, outputs.ChainReceipt, 201),
-    Operation("POST", "/v1/batches", create_batch, inputs.NewTransfers, outputs.BatchReceipt, takes_key=False),
+    build_operation("POST", "/v1/transfers", create_transfer, 201),
+    build_operation("POST", "/v1/transfers/{transfer}/reversals", reverse_transfer, 201),
+    build_operation("POST", "/v1/holds", create_hold, 201),
+    build_operation("POST", "/v1/holds/{hold}/commit", commit_hold, 201),
+    build_operation("POST", "/v1/holds/{hold}/release", release_hold, 201),
+    build_operation("POST", "/v1/holds/{hold}/adjust", adjust_hold, 201),
+    build_operation("POST", "/v1/chains", create_chain, 201),
+    build_operation("POST", "/v1/batches", create_batch, takes_key=False),
 )

@@ -15,7 +15,7 @@ from apps.gateway import proposal_types
 from apps.gateway.decoding import decode_body
 from apps.gateway.incoming import IncomingRequest
 from apps.gateway.inputs import Input
-from apps.gateway.operations import Call, Operation, parse_path_id
+from apps.gateway.operations import Call, build_operation, parse_path_id
 from apps.gateway.outputs import Problem
 from apps.gateway.problems import ProblemError, build_problem, get_problem, invalid_field, quote_value
 from apps.gateway.resources import accounts, books, payments, posting
@@ -171,29 +171,9 @@ def _render_proposal(proposal: Proposal) -> proposal_types.Proposal:
 
 
 OPERATIONS: Final = (
-    Operation("POST", "/v1/proposals", create_proposal, proposal_types.NewProposal, proposal_types.Proposal, 201),
-    Operation(
-        "GET",
-        "/v1/proposals",
-        list_proposals,
-        proposal_types.ProposalQuery,
-        proposal_types.ProposalList,
-        own_role="approve",
-    ),
-    Operation("GET", "/v1/proposals/{proposal}", get_proposal, Input, proposal_types.Proposal, own_role="approve"),
-    *(
-        Operation(
-            "POST",
-            f"/v1/proposals/{{proposal}}/{name}",
-            handler,
-            body_type,
-            proposal_types.Proposal,
-            takes_key=False,
-            own_role="approve",
-        )
-        for name, handler, body_type in (
-            ("approve", approve_proposal, proposal_types.Decision),
-            ("reject", reject_proposal, proposal_types.Rejection),
-        )
-    ),
+    build_operation("POST", "/v1/proposals", create_proposal, 201),
+    build_operation("GET", "/v1/proposals", list_proposals, own_role="approve"),
+    build_operation("GET", "/v1/proposals/{proposal}", get_proposal, own_role="approve"),
+    build_operation("POST", "/v1/proposals/{proposal}/approve", approve_proposal, takes_key=False, own_role="approve"),
+    build_operation("POST", "/v1/proposals/{proposal}/reject", reject_proposal, takes_key=False, own_role="approve"),
 )

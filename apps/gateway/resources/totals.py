@@ -7,7 +7,7 @@ from msgspec.structs import asdict
 
 from apps.gateway import inputs, outputs
 from apps.gateway.dates import RequestDates
-from apps.gateway.operations import Call, Operation
+from apps.gateway.operations import Call, build_operation
 from apps.gateway.problems import request_error
 from apps.gateway.resources.books import read_chart, resolve_numbers
 from operations.common.chart import ChartOfAccounts
@@ -42,11 +42,8 @@ async def get_totals(call: Call, query: inputs.TotalsQuery) -> outputs.Totals:
     ledger = 0 if query.ledger is None else (await call.session.ledger_by_code(query.ledger)).ledger
     is_slow = at_ns is not None or from_ns or query.basis == "value" or query.name or query.owner or query.metadata_key
     if _turns.locked():
-        raise request_error(
-            429,
-            "OVERLOADED",
-            f"{CONCURRENT_TOTALS_MAX} totals are already being computed, which is the limit: retry later",
-        )
+        message = f"{CONCURRENT_TOTALS_MAX} totals are already being computed, which is the limit: retry later"
+        raise request_error(429, "OVERLOADED", message)
     try:
         async with _turns, asyncio.timeout(TIMEOUT_S):
             totals = await call.session.client.totals(
@@ -114,4 +111,4 @@ def _render_total(total: Total) -> outputs.LedgerTotal:
     )
 
 
-OPERATIONS: Final = (Operation("GET", "/v1/totals", get_totals, inputs.TotalsQuery, outputs.Totals),)
+OPERATIONS: Final = (build_operation("GET", "/v1/totals", get_totals),)

@@ -6,7 +6,7 @@ from msgspec import UNSET
 
 from apps.gateway import inputs, outputs
 from apps.gateway.dates import RequestDates
-from apps.gateway.operations import Call, Operation
+from apps.gateway.operations import Call, build_operation
 from apps.gateway.paging import read_first_page
 from apps.gateway.problems import invalid_field, request_error
 from apps.gateway.resources.accounts import read_account
@@ -229,10 +229,10 @@ def _render_hold(stored: StoredTransfer, scale: int) -> outputs.HoldState | None
 
 
 OPERATIONS: Final = (
-    Operation("GET", "/v1/transfers", list_transfers, inputs.TransferQuery, outputs.TransferList),
-    Operation("GET", "/v1/transfers/{transfer}", get_transfer, inputs.TransferLookup, outputs.Transfer),
-    Operation("GET", "/v1/transfers/{transfer}/history", get_transfer_history, inputs.ReadQuery, outputs.History),
-    Operation("GET", "/v1/transfers/{transfer}/chain", get_chain, inputs.ReadQuery, outputs.Chain),
-    Operation("GET", "/v1/holds", list_holds, inputs.HoldQuery, outputs.TransferList),
-    Operation("GET", "/v1/holds/{hold}", get_hold, inputs.ReadQuery, outputs.Transfer),
+    build_operation("GET", "/v1/transfers", list_transfers),
+    build_operation("GET", "/v1/transfers/{transfer}", get_transfer),
+    build_operation("GET", "/v1/transfers/{transfer}/history", get_transfer_history),
+    build_operation("GET", "/v1/transfers/{transfer}/chain", get_chain),
+    build_operation("GET", "/v1/holds", list_holds),
+    build_operation("GET", "/v1/holds/{hold}", get_hold),
 )
