@@ -9,6 +9,7 @@ import asyncio
 import time
 from collections.abc import Callable, Iterator, Sequence
 from enum import IntEnum
+from itertools import batched
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -148,23 +149,15 @@ async def post_rows(
     `apps.jobs.transfers` builds the rows. Raise `Fault` if some rows got no answer. It is always safe to post the same
     rows again.
     """
-    return await _BulkPoster(client, rows.copy(), pace, progress, texts or {}, job_run).run()
+    return await _BulkPoster(client, rows.copy(), pace, texts or {}, job_run).run(progress)
 
 
 class _BulkPoster:
     """Posts all transfers of one run of a batch job, and keeps the result of each."""
 
-    def __init__(
-        self,
-        client: AsyncClient,
-        rows: Words,
-        pace: JobPace,
-        progress: ProgressCallback,
-        texts: TextsByReference,
-        job_run: JobRun,
-    ) -> None:
-        self._job_run = job_run
-        self._client, self._rows, self._pace, self._progress, self._texts = client, rows, pace, progress, texts
+    def __init__(self, client: AsyncClient, rows: Words, pace: JobPace, texts: TextsByReference, run: JobRun) -> None:
+        self._job_run = run
+        self._client, self._rows, self._pace, self._texts = client, rows, pace, texts
         self._states, self._outcomes = np.zeros(len(rows), np.uint8), np.zeros(len(rows), np.uint16)
         self._is_replayed = np.zeros(len(rows), np.bool_)
         """For each transfer, whether the engine returned the stored outcome of an earlier request instead of deciding a
@@ -173,9 +166,8 @@ class _BulkPoster:
         self._faults: dict[int, str] = {}
         self._rate_limiter = RateLimiter(pace.transfers_per_s)
 
-    async def run(self) -> JobResults:
+    async def run(self, progress: ProgressCallback) -> JobResults:
         indexes = np.arange(len(self._rows))
-        progress = self._progress
         while len(indexes):
             await self._post(indexes, progress)
             progress = _ignore_progress
@@ -191,7 +183,7 @@ class _BulkPoster:
                 for _ in range(self._pace.in_flight_batches):
                     group.create_task(self._run_worker(batches, progress))
         except* Fault as faults:
-            fault = _first_fault(faults)
+            fault = faults.exceptions[0]
         else:
             return
         raise fault
@@ -265,8 +257,7 @@ class _BulkPoster:
             self._is_replayed[indexes] & (self._states[indexes] == PaymentState.UNSERVED) & ~is_conflict
         ].tolist()
         conflicting_indexes = indexes[is_conflict].tolist()
-        for start in range(0, len(conflicting_indexes), IDS_PER_READ_MAX):
-            batch = conflicting_indexes[start : start + IDS_PER_READ_MAX]
+        for batch in batched(conflicting_indexes, IDS_PER_READ_MAX, strict=False):
             stored_transfers = await self._client.transfers(
                 map(self._get_row_id, batch), timeout_s=self._pace.timeout_s
             )
@@ -289,8 +280,3 @@ class _BulkPoster:
 
 def _ignore_progress(_: int) -> None:
     """Ignore progress, so that a retried transfer is not counted twice."""
-
-
-def _first_fault(faults: BaseExceptionGroup[Fault]) -> Fault:
-    first_error = faults.exceptions[0]
-    return _first_fault(first_error) if isinstance(first_error, BaseExceptionGroup) else first_error

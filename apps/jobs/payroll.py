@@ -370,11 +370,7 @@ def _canonicalize_titles(header: HeaderRow, mapping: PayrollMapping) -> list[str
     """
     titles, fields = [cell.lower() for cell in header.cells], mapping.field_by_title
     titles = [fields.get(title) or (f"{title} (not mapped)" if title in fields.values() else title) for title in titles]
-    translatable = (
-        {CURRENCY}
-        if all(required_title in titles for required_title in REQUIRED_TITLES)
-        else {*TITLE_SYNONYMS.values()}
-    )
+    translatable = {CURRENCY} if set(REQUIRED_TITLES) <= set(titles) else {*TITLE_SYNONYMS.values()}
     translatable.difference_update(titles)
     for index, title in enumerate(titles):
         canonical = _parse_title(title)[0]
@@ -388,11 +384,8 @@ def _parse_title(title: str) -> tuple[str, str]:
     """Return the canonical form of a lower-case title, and the currency that the title names, if any."""
     title_match = TITLE_PATTERN.fullmatch(" ".join(title[:TITLE_CHARACTERS_MAX].translate(FULL_WIDTH_TO_ASCII).split()))
     unit = (title_match and title_match["unit"]) or ""
-    if (
-        title_match is None
-        or title in TITLE_SYNONYMS
-        or (unit and unit not in CURRENCIES_BY_SYMBOL and unit.upper() not in CURRENCIES)
-    ):
+    is_unknown_unit = unit and unit not in CURRENCIES_BY_SYMBOL and unit.upper() not in CURRENCIES
+    if title_match is None or title in TITLE_SYNONYMS or is_unknown_unit:
         return TITLE_SYNONYMS.get(title, title), ""
     return TITLE_SYNONYMS.get(title_match["word"], title_match["word"]), unit
 
@@ -408,11 +401,8 @@ def _read_lines(table: _Table) -> Iterator[PayrollLine]:
     """Yield the non-empty lines below the header, skipping repeated header rows."""
     text, header, titles, mapping = table
     keys = [title if title in TITLES else str(index) for index, title in enumerate(titles)]
-    split_detector = (
-        SplitAmountDetector(keys, "amount")
-        if header.separator == "," and titles[-1] != "amount" and TRANSFER not in titles
-        else None
-    )
+    may_be_split = header.separator == "," and titles[-1] != "amount" and TRANSFER not in titles
+    split_detector = SplitAmountDetector(keys, "amount") if may_be_split else None
     own_titles, decisions = table.list_own_titles(), mapping.decisions
     are_checked = [not any(map(decisions.is_kept, pair)) for pair in zip(titles, own_titles, strict=True)]
     skip_indexes = {title: own_titles.index(title) for title in decisions.skipped}

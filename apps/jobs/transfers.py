@@ -6,6 +6,7 @@ Their ids are derived from the job and the account, so a second run replays them
 import hashlib
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from datetime import date
+from itertools import batched
 from typing import Final, NamedTuple, TypeAlias
 
 import numpy as np
@@ -116,12 +117,8 @@ def build_transfer_rows(
     effect on the job's day.
     """
     rows = np.zeros((len(accounts), RECORD_WORDS), np.uint64)
-    for column, values in (
-        (ID, job.derive_transfer_ids(accounts)),
-        (DEBIT, debits),
-        (CREDIT, credits),
-        (AMOUNT, amounts),
-    ):
+    ids = job.derive_transfer_ids(accounts)
+    for column, values in ((ID, ids), (DEBIT, debits), (CREDIT, credits), (AMOUNT, amounts)):
         rows[:, column : column + 2] = values
     if reference is not None:
         rows[:, REFERENCE : REFERENCE + 2] = reference
@@ -188,11 +185,7 @@ async def with_exemption(client: AsyncClient, rows: Words, *, is_exempt: bool) -
 
 async def read_all[T](read: Callable[[Sequence[bytes]], Awaitable[Sequence[T]]], ids: Sequence[bytes]) -> list[T]:
     """Call a client's bulk read in as many batches as the ids need, and return the results in order."""
-    return [
-        result
-        for start in range(0, len(ids), IDS_PER_READ_MAX)
-        for result in await read(ids[start : start + IDS_PER_READ_MAX])
-    ]
+    return [result for batch in batched(ids, IDS_PER_READ_MAX, strict=False) for result in await read(batch)]
 
 
 def as_ids(ids: Iterable[bytes]) -> IdArray:
@@ -203,6 +196,11 @@ def as_ids(ids: Iterable[bytes]) -> IdArray:
 def as_amounts(amounts: Iterable[int]) -> AmountArray:
     """Convert amounts to an array of shape (n, 2). Raise `OverflowError` for an amount outside 0 to 2^128 - 1."""
     return np.frombuffer(b"".join(amount.to_bytes(ID_BYTES, "little") for amount in amounts), "<u8").reshape(-1, 2)
+
+
+def is_refused(stored: StoredTransfer) -> bool:
+    """Return whether a transfer was refused, rather than posted or still undecided."""
+    return stored.outcome > TOOK_EFFECT_MAX and stored.chain_state is not ChainState.OPEN
 
 
 def is_reversed(stored: StoredTransfer) -> bool:

@@ -20,13 +20,11 @@ from apps.jobs.input_fingerprint import (
     has_started,
     mark_ended,
 )
-from apps.jobs.transfers import IDS_PER_READ_MAX, Job, as_ids, derive_retry_id, read_all
+from apps.jobs.transfers import IDS_PER_READ_MAX, Job, as_ids, derive_retry_id, is_refused, read_all
 from engine.core.formats.records import ID, Words
 from postingengine import AsyncClient, Side, StoredTransfer, as_id
 from postingengine.accounts import AccountState
 from postingengine.common.id_bytes import ID_BYTES, IdBytes
-from postingengine.results import TOOK_EFFECT_MAX
-from postingengine.statements import ChainState
 from postingengine.v1.outcomes import Outcome
 
 FINISHED_AFTER_DAYS: Final = 7
@@ -151,10 +149,8 @@ async def find_follow_up_payroll(
     async with aclosing(_load_related_results(client, nearby_payrolls, payer, lines)) as records:
         async for other_payroll, record in records:
             if unpaid_payments is None:
-                paid_payments = (
-                    await load_payroll_results(client, job, payer, own_payroll.payments + len(lines))
-                ).standing
-                unpaid_payments = Counter(lines) - Counter(paid_payments.values())
+                own_results = await load_payroll_results(client, job, payer, own_payroll.payments + len(lines))
+                unpaid_payments = Counter(lines) - Counter(own_results.standing.values())
             if not unpaid_payments:
                 break
             shared_count = (unpaid_payments & Counter(record.standing.values())).total()
@@ -173,11 +169,7 @@ async def _load_related_results(
         if not payroll.may_have_payer(payer) or (is_far_shorter and not payroll.payer):
             continue
         transfers = await read_all(client.transfers, [id.tobytes() for id in payroll.job.derive_transfer_ids(accounts)])
-        if known_transfers := [
-            stored_transfer
-            for stored_transfer in transfers
-            if stored_transfer is not None and as_id(stored_transfer.transfer.debit) == payer
-        ]:
+        if known_transfers := [stored for stored in transfers if stored and as_id(stored.transfer.debit) == payer]:
             yield payroll, await load_payroll_results(client, payroll.job, payer, payroll.payments, known_transfers)
 
 
@@ -250,7 +242,7 @@ async def load_payroll_results(
                 if known is not None and len(first_attempts) >= payments:
                     break
     last_attempts = dict(first_attempts)
-    to_follow = [id for id, attempt in first_attempts.items() if _is_refused(attempt)]
+    to_follow = [id for id, attempt in first_attempts.items() if is_refused(attempt)]
     was_refused = bool(to_follow)
     while to_follow:
         retries = await read_all(
@@ -258,24 +250,18 @@ async def load_payroll_results(
         )
         later_attempts = {id: attempt for id, attempt in zip(to_follow, retries, strict=True) if attempt is not None}
         last_attempts |= later_attempts
-        to_follow = [id for id, attempt in later_attempts.items() if _is_refused(attempt)]
-    refusals = {id: attempt.outcome for id, attempt in last_attempts.items() if _is_refused(attempt)}
+        to_follow = [id for id, attempt in later_attempts.items() if is_refused(attempt)]
+    refusals = {id: attempt.outcome for id, attempt in last_attempts.items() if is_refused(attempt)}
     payment = {
         id: (as_id(attempt.transfer.credit), int(attempt.transfer.amount)) for id, attempt in last_attempts.items()
     }
-    paid_payments, owed_payments = (
-        {id: line_payment for id, line_payment in payment.items() if (id in refusals) == is_owed}
-        for is_owed in (False, True)
-    )
+    paid_payments = {id: line for id, line in payment.items() if id not in refusals}
+    owed_payments = {id: line for id, line in payment.items() if id in refusals}
     unreversed_payments = {
         id: (as_id(last_attempts[id].transfer.id), amount - (last_attempts[id].reversed or 0))
         for id, (_, amount) in paid_payments.items()
     }
     return PayrollResults(paid_payments, refusals, was_refused, owed_payments, unreversed_payments)
-
-
-def _is_refused(stored: StoredTransfer) -> bool:
-    return stored.outcome > TOOK_EFFECT_MAX and stored.chain_state is not ChainState.OPEN
 
 
 def _is_finished(other: StartedPayroll, record: PayrollResults, day: date) -> bool:

@@ -6,7 +6,7 @@ import click
 
 from apps.jobs.commands.options import JobOptions, job_options, name_option
 from apps.jobs.runs.fees import FeeTerms, charge_fees
-from apps.jobs.statements.monthly_statement import MonthType
+from apps.jobs.statements.monthly_statement import month_option
 from operations.common.connection import LedgerInfo, Server
 from operations.common.values import parse_amount
 from operations.options.codes import code_option, resolve_codes
@@ -15,9 +15,7 @@ from operations.options.texts import DESCRIPTION
 
 
 @click.command(name="fees")
-@click.option(
-    "--month", type=MonthType(), required=True, help="The month, such as 2026-12. Its business days must be closed."
-)
+@month_option
 @click.option("--ledger", required=True, help="The accounts' ledger, by code.")
 @code_option("The accounts' code", multiple=True, required=True)
 @click.option("--amount", help="The flat fee per account, such as 2.50.")

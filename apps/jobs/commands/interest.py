@@ -1,8 +1,9 @@
 """Defines `posting-engine job run interest`, which accrues each day's interest of all accounts as a single transfer."""
 
+from contextlib import suppress
 from datetime import date
 from decimal import Decimal, InvalidOperation
-from typing import Any
+from typing import Final
 
 import click
 
@@ -24,32 +25,26 @@ from apps.jobs.runs.runner import run_postings
 from operations.common.connection import Server
 from operations.common.output import print_line
 from operations.options.codes import code_option, resolve_codes
-from operations.options.common import DATE, ID, with_router
+from operations.options.common import DATE, ID, ParsedParamType, with_router
 
 
-class PercentType(click.ParamType[Decimal]):
-    """A command-line parameter for an annual interest rate in percent."""
+def _parse_percent(text: str) -> Decimal:
+    with suppress(InvalidOperation):
+        percent = Decimal(text)
+        if 0 <= percent <= PERCENT_MAX and percent == round(percent, PERCENT_DECIMALS):
+            return percent
+    advice = f"write 0 to {PERCENT_MAX}, with at most {PERCENT_DECIMALS} decimals, as in 2.5"
+    raise ValueError(f"{text!r} is not an interest rate: {advice}")
 
-    name = "percent"
 
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Decimal:
-        """Parse the rate, or fail with a usage error."""
-        try:
-            percent = Decimal(value)
-            is_valid = 0 <= percent <= PERCENT_MAX and percent == round(percent, PERCENT_DECIMALS)
-        except InvalidOperation:
-            is_valid = False
-        if not is_valid:
-            message = f"write 0 to {PERCENT_MAX}, with at most {PERCENT_DECIMALS} decimals, as in 2.5"
-            self.fail(f"{value!r} is not an interest rate: {message}", param, ctx)
-        return percent
+PERCENT: Final = ParsedParamType("percent", _parse_percent)
 
 
 @click.command(name="interest")
 @click.option("--day", type=DATE, required=True, help="The closed business day through which interest is accrued.")
 @click.option("--ledger", required=True, help="The accounts' ledger, by code or number.")
 @code_option("The accounts' code", required=True)
-@click.option("--percent", type=PercentType(), help="The annual rate in percent. Required on the first run.")
+@click.option("--percent", type=PERCENT, help="The annual rate in percent. Required on the first run.")
 @click.option(
     "--basis",
     type=click.Choice(list(CONVENTIONS)),
@@ -108,12 +103,8 @@ def command(
         if not len(postings.rows) and not chosen.as_json:
             print_line(f"interest until {last_day} is in the books: nothing more was earned")
             return
-        run_postings(
-            server,
-            build_product_job(product, INTEREST, last_day),
-            postings,
-            chosen.to_run_options(server, lambda totals: _describe_accruals(totals, product, last_day)),
-        )
+        options = chosen.to_run_options(server, lambda totals: _describe_accruals(totals, product, last_day))
+        run_postings(server, build_product_job(product, INTEREST, last_day), postings, options)
 
 
 def _describe_accruals(summary: RunTotals, product: InterestProduct, until: date) -> str:

@@ -118,11 +118,8 @@ def print_preview(job: Job, currency: str, preview: Preview, *, as_json: bool) -
         )
         print_line(f"{job}, dry run: {summary}; nothing was posted")
         if refused_payments:
-            print_table(
-                list(refused_payments[0]),
-                [list(line.values()) for line in refused_payments[:UNSERVED_SHOWN_MAX]],
-                numbers=("amount",),
-            )
+            rows = [list(payment.values()) for payment in refused_payments[:UNSERVED_SHOWN_MAX]]
+            print_table(list(refused_payments[0]), rows, numbers=("amount",))
         if len(refused_payments) > UNSERVED_SHOWN_MAX:
             print_line(f"and {len(refused_payments) - UNSERVED_SHOWN_MAX} more: --json lists all of them")
         if unchecked:

@@ -7,7 +7,7 @@ import click
 
 from apps.jobs.commands.output import UNSERVED_SHOWN_MAX
 from apps.jobs.runs.statements import EXTENSION_BY_FORMAT, AccountSelection, write_statements
-from apps.jobs.statements.monthly_statement import MonthType
+from apps.jobs.statements.monthly_statement import month_option
 from engine.exit_codes import EngineStopped, ExitCode
 from operations.common.connection import Server
 from operations.common.output import json_option, print_json, print_line, print_table
@@ -18,9 +18,7 @@ from operations.options.common import ID, with_router
 
 
 @click.command(name="statements")
-@click.option(
-    "--month", type=MonthType(), required=True, help="The month, such as 2026-12. Its business days must be closed."
-)
+@month_option
 @click.option(
     "--to",
     type=click.Path(file_okay=False, path_type=Path),

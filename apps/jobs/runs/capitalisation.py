@@ -48,14 +48,8 @@ def capitalise(server: Server, ledger: int, code: int, last_day: date, options: 
     if product.last_capitalisation_day != last_day and not product.is_capitalisation_finished:
         message = f"crediting interest until {product.last_capitalisation_day} was interrupted"
         raise MatchingError(f"{message}: finish that run first, with --day {product.last_capitalisation_day}")
-    if len(
-        build_accruals(
-            server,
-            product,
-            [closed_day for closed_day in days if closed_day <= last_day],
-            load_accruals(server, product, days),
-        ).rows
-    ):
+    accruals = load_accruals(server, product, days)
+    if len(build_accruals(server, product, [day for day in days if day <= last_day], accruals).rows):
         raise MatchingError(
             f"interest until {last_day} has not been accrued yet: run `job run interest --day {last_day}` first"
         )
@@ -77,14 +71,9 @@ def _credit_accounts(server: Server, product: InterestProduct, last_day: date, o
 
     interest_credits = build_interest_credits(server, product, last_day)._replace(describe_row=record_refusal)
     postings = apply_limit_exemption(server, move_to_open_period(server, interest_credits))
+    job = build_product_job(product, CAPITALISE, last_day)
     try:
-        run_postings(
-            server,
-            build_product_job(product, CAPITALISE, last_day),
-            postings,
-            options,
-            JobInput("what each account earned", ()),
-        )
+        run_postings(server, job, postings, options, JobInput("what each account earned", ()))
     except EngineStopped as error:
         if not refused_indexes:  # Refusals are reported only after all rows were posted.
             raise

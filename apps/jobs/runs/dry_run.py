@@ -1,20 +1,20 @@
 """Predicts the results of a payroll for `--dry-run`, and writes nothing to the ledger."""
 
 from collections.abc import Sequence
+from functools import partial
 from typing import NamedTuple
 
 from apps.jobs.input_fingerprint import compute_fingerprint, record_input
 from apps.jobs.runs.client import with_client
 from apps.jobs.runs.runner import JobInput, JobPostings
-from apps.jobs.transfers import Job, derive_retry_id, is_reversed, read_all
+from apps.jobs.transfers import Job, derive_retry_id, is_refused, is_reversed, read_all
 from engine.core.formats.records import AMOUNT, ID
 from operations.common.connection import Server
 from operations.common.tenant_clients import AsyncTenantClient
 from operations.common.values import format_amount, id_text
 from postingengine import Account, AccountFlag, AsyncClient, IdBytes, as_id
 from postingengine.accounts import AccountState
-from postingengine.results import NO_POSITION, REPLAYED, TOOK_EFFECT_MAX, Result
-from postingengine.statements import ChainState
+from postingengine.results import NO_POSITION, REPLAYED, Result
 from postingengine.v1.outcomes import Outcome
 
 
@@ -53,18 +53,14 @@ def preview_postings(
     server: Server, job: Job, payer: bytes, postings: JobPostings, job_input: JobInput | None
 ) -> Preview:
     """Predict the results of `run_postings`."""
+    request = partial(with_client, server, client_type=DryRunClient)
     if job_input is not None:
-        with_client(
-            server,
-            lambda client: record_input(client, job, job_input.summary, compute_fingerprint(job_input.parts)),
-            DryRunClient,
-        )
+        fingerprint = compute_fingerprint(job_input.parts)
+        request(lambda client: record_input(client, job, job_input.summary, fingerprint))
     amounts = [low | high << 64 for low, high in postings.rows[:, AMOUNT : AMOUNT + 2].tolist()]
     ids = [id.tobytes() for id in postings.rows[:, ID : ID + 2]]
-    unpaid_rows, reversed_count = with_client(server, lambda client: _find_unpaid_rows(client, ids), DryRunClient)
-    reasons, unchecked = with_client(
-        server, lambda client: _predict_refusals(client, job, payer, postings, amounts, unpaid_rows), DryRunClient
-    )
+    unpaid_rows, reversed_count = request(lambda client: _find_unpaid_rows(client, ids))
+    reasons, unchecked = request(lambda client: _predict_refusals(client, job, payer, postings, amounts, unpaid_rows))
     scale = server.scale(job.ledger)
     payable_amounts = [amounts[row] for row, reason in reasons.items() if reason is None]
     total, paid_before = format_amount(sum(payable_amounts), scale), len(amounts) - len(reasons) - reversed_count
@@ -116,11 +112,8 @@ async def _find_unpaid_rows(client: AsyncClient, ids: Sequence[bytes]) -> tuple[
         stored_transfers = dict(zip(attempts, await read_all(client.transfers, list(attempts.values())), strict=True))
         unpaid_rows += [row for row, transfer in stored_transfers.items() if transfer is None]
         reversed_count += sum(map(is_reversed, filter(None, stored_transfers.values())))
-        attempts = {
-            row: derive_retry_id(attempts[row])
-            for row, transfer in stored_transfers.items()
-            if transfer and transfer.outcome > TOOK_EFFECT_MAX and transfer.chain_state is not ChainState.OPEN
-        }
+        refused_rows = [row for row, transfer in stored_transfers.items() if transfer and is_refused(transfer)]
+        attempts = {row: derive_retry_id(attempts[row]) for row in refused_rows}
     return sorted(unpaid_rows), reversed_count
 
 

@@ -76,14 +76,6 @@ _VALUE_DATE_LEAD_NS: Final = 31 * DAY_NS
 _NO_ROWS: Final = np.empty((0, RECORD_WORDS), np.uint64)
 
 
-class DaySums(NamedTuple):
-    """The net amounts posted to the interest-bearing accounts by the end of a closed business day, by value date."""
-
-    day: date
-    sums: Mapping[date, int]
-    """Credits minus debits for each value date, in minor units."""
-
-
 class Accruals(NamedTuple):
     """The interest accruals that have been posted for some days."""
 
@@ -276,9 +268,11 @@ def _build_accrual_row(product: InterestProduct, day: date, amount: int, referen
     )
 
 
-def _load_day_sums(server: Server, product: InterestProduct, days: Sequence[date]) -> Iterator[DaySums]:
+def _load_day_sums(
+    server: Server, product: InterestProduct, days: Sequence[date]
+) -> Iterator[tuple[date, Mapping[date, int]]]:
     """For each of these consecutive closed days, yield the net amounts posted to the interest product's accounts by the
-    end of that day, by value date.
+    end of that day, by value date. The amounts are credits minus debits, in minor units.
     """
     request = SumEntriesRequest(
         date=str(days[-1]),
@@ -297,7 +291,7 @@ def _load_day_sums(server: Server, product: InterestProduct, days: Sequence[date
     for day in days:
         for value_date, amount in sums_by_booking_day[day]:
             sums[value_date] += amount
-        yield DaySums(day, sums)
+        yield day, sums
 
 
 def _sum_all_groups(server: Server, request: SumEntriesRequest) -> list[SumEntriesResponse]:
@@ -349,19 +343,14 @@ def prepare_accruals(
     days = load_closed_days(server, last_day)
     product = load_product(server, ledger, code)
     previous_accruals = load_accruals(server, product, days) if product.terms_notes else Accruals({})
-    booked_days = [
-        *previous_accruals.amounts,
-        *([] if product.last_capitalisation_day is None else [product.last_capitalisation_day]),
-    ]
+    booked_days = filter(None, (*previous_accruals.amounts, product.last_capitalisation_day))
     note = resolve_new_terms(product, request, last_day, max(booked_days, default=None))
     if note is not None:
         if not product.terms_notes:
             _require_accounts(server, product, note)
             with_client(server, lambda client: _require_no_later_credits(client, product, note))
         product = append_note(server, product, note)
-    postings = build_accruals(
-        server, product, [closed_day for closed_day in days if closed_day <= last_day], previous_accruals
-    )
+    postings = build_accruals(server, product, [day for day in days if day <= last_day], previous_accruals)
     return product, apply_limit_exemption(server, move_to_open_period(server, postings))
 
 

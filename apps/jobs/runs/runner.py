@@ -111,11 +111,7 @@ def require_day(server: Server, job: Job) -> None:
 
 
 def run_postings(
-    server: Server,
-    job: Job,
-    postings: JobPostings,
-    options: RunOptions,
-    job_input: JobInput | None = None,
+    server: Server, job: Job, postings: JobPostings, options: RunOptions, job_input: JobInput | None = None
 ) -> None:
     """Post a job's transfers and report the results. Raise `EngineStopped` if some were refused.
 
@@ -130,15 +126,9 @@ def run_postings(
             if job_input
         ]
         job_run = JobRun(format_run_mark(job), bool(are_first_starts) and all(are_first_starts))
+        pace = JobPace(transfers_per_s=options.transfers_per_s)
         with report_progress(job.kind, len(postings.rows)) as advance:
-            results = await post_rows(
-                client,
-                postings.rows,
-                JobPace(transfers_per_s=options.transfers_per_s),
-                advance,
-                postings.texts,
-                job_run,
-            )
+            results = await post_rows(client, postings.rows, pace, advance, postings.texts, job_run)
         is_sole_run = (
             job_run.is_first_start and results.count(PaymentState.PAID_BEFORE) and await is_only_run(client, jobs)
         )

@@ -20,6 +20,7 @@ from engine.settings.days import business_day_at, business_day_from, day_message
 from operations.common.connection import Server, is_permission_denied
 from operations.common.report_calendar import ReportCalendar, format_instant
 from operations.common.values import id_text
+from operations.options.common import ParsedParamType
 from postingengine import AsyncClient, Entry, Kind, Ledger, Side, Transfer, as_id
 from postingengine.accounts import AccountState
 from postingengine.v1.admin_service_pb2 import BusinessDay, BusinessDays, ReadSettingsRequest, SettingChange
@@ -59,19 +60,20 @@ class StatementPeriod(NamedTuple):
         return self.days[bisect_left(self.cutoffs_ns, booked_ns)]
 
 
-class MonthType(click.ParamType[date]):
-    """A command-line parameter for a month such as 2026-12. Its value is the month's first day."""
+def _parse_month(text: str) -> date:
+    try:
+        return date.fromisoformat(f"{text}-01")
+    except ValueError:
+        raise ValueError(f"{text!r} is not a month: write it as in 2026-12") from None
 
-    name = "month"
 
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> date:
-        """Parse the month, or fail with a usage error."""
-        if isinstance(value, date):
-            return value
-        try:
-            return date.fromisoformat(f"{value}-01")
-        except ValueError:
-            self.fail(f"{value!r} is not a month: write it as in 2026-12", param, ctx)
+month_option: Final = click.option(
+    "--month",
+    type=ParsedParamType("month", _parse_month),
+    required=True,
+    help="The month, such as 2026-12. Its business days must be closed.",
+)
+"""The option whose value is the first day of a month."""
 
 
 def month_end(day: date) -> date:
