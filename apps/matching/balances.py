@@ -96,11 +96,9 @@ def collect_day_balances(statements: Sequence[ParsedStatement]) -> list[DayBalan
         return []
     balances = [day_balances for statement in statements for day_balances in statement.day_balances]
     for statement in statements:
-        line_total = (
-            0
-            if statement.opening is None and statement.closing is None
-            else sum(line.amount for line in statement.lines)
-        )
+        if statement.opening is None and statement.closing is None:
+            continue
+        line_total = sum(line.amount for line in statement.lines)
         closing_balance = statement.closing if statement.opening is None else statement.opening + line_total
         if closing_balance is not None and statement.first_day:
             balances.append(DayBalances(statement.first_day, closing_balance - line_total, closing_balance))
@@ -179,12 +177,6 @@ def _scan_for_gaps(day_balances: Iterable[DayBalances], lines: Iterable[StoredLi
             yield BalanceGap(previous_day, day, begin - previous_ends[-1])
         previous_day, previous_ends = day, sorted(closing_offsets, key=lambda offset: offset in consistent_offsets)
         if not consistent_offsets and all(balances.is_moved_by_lines_only for balances in stated_on_day):
-            end = next(
-                (
-                    offset
-                    for offset, start_offset in zip(closing_offsets[::-1], opening_offsets[::-1], strict=True)
-                    if start_offset != begin
-                ),
-                closing_offsets[-1],
-            )
+            offsets = zip(opening_offsets[::-1], closing_offsets[::-1], strict=True)
+            end = next((closing for opening, closing in offsets if opening != begin), closing_offsets[-1])
             yield BalanceGap(day, day, end - begin)

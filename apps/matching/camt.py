@@ -209,8 +209,8 @@ def _parse_statement(
     closing_balance = _parse_amount(closing_element, f"{location}, closing balance", account_currency)
     number_texts = (_get_text(statement_element, tag) for tag in SEQUENCE_NUMBER_TAGS)
     sequence = next((int(text) for text in number_texts if text.isdecimal() and len(text) <= NUMBER_DIGITS_MAX), None)
-    day = _parse_day_element(opening_element, "Dt", location)
-    last_day = _parse_day_element(closing_element, "Dt", location)
+    day = _read_day(_find_day_text(opening_element, "Dt"), location)
+    last_day = _read_day(_find_day_text(closing_element, "Dt"), location)
     is_over = _get_text(opening_element, "Tp/CdOrPrtry/Cd") == PREVIOUS_CLOSING_CODE and all(
         line.day > day for line in lines
     )
@@ -259,18 +259,14 @@ def _parse_entry(
     ]
     entry_text = _get_text(entry, "AddtlNtryInf")
     details = _find_all(entry, "NtryDtls/TxDtls")
-    payment_amounts = (
-        [_parse_payment_amount(element, amount, account_currency) for element in details] if len(details) > 1 else []
-    )
-    if (
-        payment_amounts
-        and None not in payment_amounts
-        and sum(payment_amount or 0 for payment_amount in payment_amounts) == amount
-    ):
-        return [
-            _build_line(day, payment_amount or 0, [element], common_references, entry_text)
-            for element, payment_amount in zip(details, payment_amounts, strict=True)
-        ]
+    if len(details) > 1:
+        parsed_amounts = [_parse_payment_amount(element, amount, account_currency) for element in details]
+        amounts = [units for units in parsed_amounts if units is not None]
+        if len(amounts) == len(details) and sum(amounts) == amount:
+            return [
+                _build_line(day, payment_amount, [element], common_references, entry_text)
+                for element, payment_amount in zip(details, amounts, strict=True)
+            ]
     line = _build_line(day, amount, details, common_references, entry_text)
     charge_marker = CHARGE_MARKER_BY_CODE.get(_get_text(entry, "BkTxCd/Domn/Fmly/SubFmlyCd"))
     return [line._replace(charge_marker=charge_marker) if charge_marker else line]
@@ -287,13 +283,8 @@ def _build_line(day: date, amount: int, details: list[Element], common: list[str
         for element in _find_all(remittance, path)
     ]
     extra_text += [_get_text(element) for detail in details for element in _find_all(detail, "Refs/Prtry/Ref")]
-    return ParsedLine(
-        day,
-        amount,
-        references,
-        " ".join([text, *extra_text]).strip(),
-        legacy_fields=(references, text) if extra_text else None,
-    )
+    legacy_fields = (references, text) if extra_text else None
+    return ParsedLine(day, amount, references, " ".join([text, *extra_text]).strip(), legacy_fields=legacy_fields)
 
 
 def _parse_payment_amount(detail: Element, total: int, account_currency: AccountCurrency) -> int | None:
@@ -320,11 +311,7 @@ def _collect_references(details: list[Element], common: list[str]) -> tuple[str,
     references += [
         _get_text(element) for detail in details for element in _find_all(detail, "RmtInf/Strd/CdtrRefInf/Ref")
     ]
-    return tuple(
-        dict.fromkeys(
-            reference for reference in [*references, *common] if reference.upper() not in REFERENCE_PLACEHOLDERS
-        )
-    )
+    return tuple(dict.fromkeys(text for text in references + common if text.upper() not in REFERENCE_PLACEHOLDERS))
 
 
 def _collect_text(detail: Element) -> str:
@@ -347,10 +334,6 @@ def _parse_amount(parent: Element, location: str, account_currency: AccountCurre
     except ValueError as error:
         raise MatchingError(f"{location}: {error}") from error
     return units if side == "CRDT" else -units
-
-
-def _parse_day_element(parent: Element, name: str, location: str) -> date:
-    return _read_day(_find_day_text(parent, name), location)
 
 
 def _find_day_text(parent: Element, name: str) -> str:

@@ -77,26 +77,22 @@ def find_new_lines(
         return assign_line_ids(account, new_lines, ids, withdrawn)
     bank_lines = [stored_line for stored_line in imported_lines if is_bank_line(stored_line)]
     if not bank_lines:
-        return assign_line_ids(
-            account, chain(build_opening_lines(statements[0]), iterate_lines(statements)), ids, withdrawn
-        )
+        all_lines = chain(build_opening_lines(statements[0]), iterate_lines(statements))
+        return assign_line_ids(account, all_lines, ids, withdrawn)
     running_balances = compute_running_balances(bank_lines)
     if next_statements := find_next_statements(statements, numbers):
         numbered_lines = list_numbered_lines(account, next_statements, ids, withdrawn)
         # An interrupted import is being retried.
         new_lines = [stored_line for stored_line in numbered_lines if stored_line.id not in ids]
-        balance_before = (
-            running_balances[-1]
-            - sum(stored_line.amount for stored_line in numbered_lines)
-            + sum(stored_line.amount for stored_line in new_lines)
-        )
+        balance_before = running_balances[-1] - sum(line.amount for line in numbered_lines if line.id in ids)
         if balance_before == next_statements[0].opening and not _repeats_past_days(
             account, next_statements[0], numbered_lines, bank_lines, max(numbers)
         ):
             return new_lines
     lines = list_lines(statements)
     # The lines may have been posted in a different order.
-    for index in (*find_start_indexes(lines, bank_lines, running_balances, opening_balance), 0):
+    start_indexes = list(find_start_indexes(lines, bank_lines, running_balances, opening_balance))
+    for index in (*start_indexes, 0):
         new_lines = _drop_imported(account, lines, bank_lines[index:])
         fits = (
             running_balances[-1] + sum(stored_line.amount for stored_line in new_lines) == closing_balance
@@ -111,10 +107,7 @@ def find_new_lines(
         "statement closed with"
     )
     advice = "a statement is missing in between, or this statement is older than the first imported statement"
-    if lines and any(
-        index < len(bank_lines) and bank_lines[index].day == lines[0].day
-        for index in find_start_indexes(lines, bank_lines, running_balances, opening_balance)
-    ):
+    if lines and any(index < len(bank_lines) and bank_lines[index].day == lines[0].day for index in start_indexes):
         advice = (
             f"other lines of {lines[0].day} were already imported with that opening balance: withdraw their file with "
             "--forget, or export from a later date"
@@ -142,9 +135,8 @@ def _repeats_past_days(
         if stored_line.day < last.day or (is_other_series and stored_line.day == last.day)
     ]
     ids = {stored_line.id for stored_line in lines}
-    return bool(past_lines) and len(
-        _drop_imported(account, past_lines, (stored_line for stored_line in bank_lines if stored_line.id not in ids))
-    ) < len(past_lines)
+    other_lines = (stored_line for stored_line in bank_lines if stored_line.id not in ids)
+    return bool(past_lines) and len(_drop_imported(account, past_lines, other_lines)) < len(past_lines)
 
 
 def list_lines(statements: Iterable[ParsedStatement]) -> list[StoredLine]:
@@ -189,11 +181,9 @@ def build_opening_lines(first: ParsedStatement) -> list[StoredLine]:
     A zero balance gives no line.
     """
     day = first_complete_day(first)
-    return (
-        [to_stored_line(ParsedLine(day, first.opening, (), "opening balance", LineKind.OPENING))]
-        if first.opening and day
-        else []
-    )
+    if not (first.opening and day):
+        return []
+    return [to_stored_line(ParsedLine(day, first.opening, (), "opening balance", LineKind.OPENING))]
 
 
 def is_opening_balance(account: bytes, first: ParsedStatement, remaining: Sequence[StoredLine]) -> bool:
@@ -232,9 +222,7 @@ def _drop_imported(
 ) -> list[StoredLine]:
     """Return the statement lines that are not imported yet. Of several identical lines, the last ones count as new."""
     days = {stored_line.day for stored_line in lines}
-    unmatched_counts = Counter(
-        hash_line(account, stored_line) for stored_line in imported_lines if stored_line.day in days
-    )
+    unmatched_counts = _count_digests(account, (line for line in imported_lines if line.day in days))
     if not unmatched_counts:
         return list(lines)
     new_lines = []
@@ -383,17 +371,17 @@ def find_file_lines(
         last_day = max(stored_line.day for stored_line in lines)
         search = search._replace(others=[stored_line for stored_line in search.others if stored_line.day > last_day])
     if later_line := _find_later_line(search, lines):
-        raise MatchingError(
-            f"this file cannot be withdrawn, because lines of {later_line.day} were imported after this file: "
-            "--forget the later files first"
-        )
+        raise _build_later_line_error(later_line)
     ids = {stored_line.id for stored_line in search.lines}
     remaining_lines = [stored_line for stored_line in bank_lines if stored_line.id not in ids]
-    return (
-        [*search.lines, *remaining_lines]
-        if is_opening_balance(account, statements[0], remaining_lines)
-        else search.lines
-    )
+    if is_opening_balance(account, statements[0], remaining_lines):
+        return [*search.lines, *remaining_lines]
+    return search.lines
+
+
+def _build_later_line_error(line: StoredLine) -> MatchingError:
+    reason = f"this file cannot be withdrawn, because lines of {line.day} were imported after this file"
+    return MatchingError(f"{reason}: --forget the later files first")
 
 
 def _search_each_start(
@@ -411,9 +399,8 @@ def _search_each_start(
         yield _search_lines(account, digests, withdrawn_digests, imported_lines)
         return
     bank_lines = [stored_line for stored_line in imported_lines if is_bank_line(stored_line)]
-    for index in reversed(
-        list(find_start_indexes(lines, bank_lines, compute_running_balances(bank_lines), opening_balance))
-    ):
+    start_indexes = list(find_start_indexes(lines, bank_lines, compute_running_balances(bank_lines), opening_balance))
+    for index in reversed(start_indexes):
         yield _search_lines(account, digests, withdrawn_digests, bank_lines[index:])
 
 
@@ -523,15 +510,10 @@ def is_file_record_valid(
     """
     if not recorded_ids:
         return next(iterate_lines(statements), None) is None
-    file_digests = Counter(hash_line(account, stored_line) for stored_line in iterate_lines(statements))
-    imported_digests = Counter(
-        hash_line(account, stored_line) for stored_line in imported_lines if stored_line.id in recorded_ids
-    )
-    return (
-        imported_digests
-        <= file_digests
-        <= imported_digests + Counter(hash_line(account, withdrawn[id]) for id in recorded_ids if id in withdrawn)
-    )
+    file_digests = _count_digests(account, iterate_lines(statements))
+    imported_digests = _count_digests(account, (line for line in imported_lines if line.id in recorded_ids))
+    withdrawn_digests = _count_digests(account, (withdrawn[id] for id in recorded_ids if id in withdrawn))
+    return imported_digests <= file_digests <= imported_digests + withdrawn_digests
 
 
 def plan_withdrawal(
@@ -559,11 +541,8 @@ def plan_withdrawal(
         )
     other_file_line_ids = frozenset[bytes]().union(*(lines for id, lines in files.items() if id != file_id))
     own_lines = [stored_line for stored_line in imported_lines if stored_line.id in line_ids - other_file_line_ids]
-    shared_statements = _find_contained_statements(
-        account,
-        statements,
-        [stored_line for stored_line in imported_lines if stored_line.id in line_ids & other_file_line_ids],
-    )
+    shared_lines = [stored_line for stored_line in imported_lines if stored_line.id in line_ids & other_file_line_ids]
+    shared_statements = _find_contained_statements(account, statements, shared_lines)
     remaining_lines = _list_remaining_bank_lines(own_lines, imported_lines)
     if is_opening_balance(account, statements[0], remaining_lines):
         own_lines += remaining_lines
@@ -574,10 +553,10 @@ def _find_contained_statements(
     account: bytes, statements: Iterable[ParsedStatement], lines: Iterable[StoredLine]
 ) -> list[ParsedStatement]:
     """Return the statements whose lines are all among `lines`."""
-    unmatched_counts = Counter(hash_line(account, stored_line) for stored_line in lines)
+    unmatched_counts = _count_digests(account, lines)
     contained_statements = list[ParsedStatement]()
     for statement in statements:
-        digests = Counter(hash_line(account, line) for line in list_lines([statement]))
+        digests = _count_digests(account, iterate_lines([statement]))
         if digests and digests <= unmatched_counts:
             unmatched_counts -= digests
             contained_statements.append(statement)
@@ -597,10 +576,7 @@ def _list_remaining_bank_lines(
         if stored_line.id in ids:
             removed_amount += stored_line.amount
         elif removed_amount:
-            raise MatchingError(
-                f"this file cannot be withdrawn, because lines of {stored_line.day} were imported after this file: "
-                "--forget the later files first"
-            )
+            raise _build_later_line_error(stored_line)
         else:
             remaining_lines.append(stored_line)
     return remaining_lines

@@ -8,7 +8,7 @@ import re
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from datetime import date
-from itertools import chain, islice, takewhile
+from itertools import chain, filterfalse, islice, takewhile
 from typing import Final
 
 from apps.matching.deduplicate import compute_running_balances, iterate_lines, list_numbered_lines
@@ -70,11 +70,9 @@ def reword_repeated_lines(
     new_indexes, withdrawn_ids = list[int](), {item.id for item in withdrawn}
     for index, line in enumerate(lines):
         legacy_variants = [line._replace(charge_marker="")] if line.charge_marker else []
-        legacy_variants += (
-            [line._replace(references=line.legacy_fields[0], text=line.legacy_fields[1], charge_marker="")]
-            if line.legacy_fields
-            else []
-        )
+        if line.legacy_fields:
+            references, text = line.legacy_fields
+            legacy_variants.append(line._replace(references=references, text=text, charge_marker=""))
         for variant in (line, *legacy_variants):
             if candidates := unmatched_by_hash.get(hash_line(account, to_stored_line(variant))):
                 lines[index] = variant
@@ -84,16 +82,9 @@ def reword_repeated_lines(
         else:
             new_indexes += [index] if line.amount else []
     if statements[0].opening is None:
-        pairs = _pair_by_provider_id(
-            lines,
-            new_indexes,
-            (
-                stored_line
-                for candidates in unmatched_by_hash.values()
-                for stored_line in candidates
-                if stored_line.id not in withdrawn_ids
-            ),
-        )
+        unmatched_lines = chain.from_iterable(unmatched_by_hash.values())
+        current_lines = (stored_line for stored_line in unmatched_lines if stored_line.id not in withdrawn_ids)
+        pairs = _pair_by_provider_id(lines, new_indexes, current_lines)
     else:
         overlaps = new_indexes and (renumbered_count or _starts_within_imported(statements, imported_lines, numbers))
         pairs = _pair_by_balance(statements[0].opening, lines, new_indexes, imported_lines) if overlaps else iter(())
@@ -159,12 +150,8 @@ def _is_renumbered(
     a day.
     """
     own_numbers = collect_statement_numbers([statement])
-    if (
-        statement.opening is None
-        or statement.opening != statement.closing
-        or not own_numbers
-        or not own_numbers.isdisjoint(numbers)
-    ):
+    has_new_number = own_numbers and own_numbers.isdisjoint(numbers)
+    if statement.opening is None or statement.opening != statement.closing or not has_new_number:
         return False
     lines = [line for line in statement.lines if line.amount]
     if not lines or max(line.day for line in lines) > (last_covered_day(numbers) or date.min):
@@ -258,11 +245,7 @@ def require_no_duplicates(
     new_lines = [
         stored_line for stored_line in new_lines if stored_line.kind != LineKind.OPENING and not stored_line.batch
     ]
-    if (
-        not new_lines
-        or not imported_lines
-        or any(line.provider_ids for statement in statements for line in statement.lines)
-    ):
+    if not new_lines or not imported_lines or _has_provider_ids(statements):
         return
     is_repeat = statements[0].opening == statements[-1].closing and not collect_statement_numbers(
         statements
@@ -305,6 +288,10 @@ def require_no_duplicates(
             raise MatchingError(f"{reason}, and would be imported twice: {advice}")
     if statements[0].is_plain_csv:
         _require_uncovered_days(new_lines, imported_lines, numbers)
+
+
+def _has_provider_ids(statements: Iterable[ParsedStatement]) -> bool:
+    return any(line.provider_ids for statement in statements for line in statement.lines)
 
 
 def _require_uncovered_days(
@@ -350,12 +337,8 @@ def _require_same_date_order(
 
     def turned(stored_line: StoredLine) -> bytes:
         description = stored_line.description
-        return hash_line(
-            account,
-            stored_line._replace(
-                description=f"{description[:5]}{description[8:10]}-{description[5:7]}{description[10:]}"
-            ),
-        )
+        swapped = f"{description[:5]}{description[8:10]}-{description[5:7]}{description[10:]}"
+        return hash_line(account, stored_line._replace(description=swapped))
 
     if any(stored_line.day.day > MONTHS or stored_line.day.day == stored_line.day.month for stored_line in new_lines):
         return
@@ -365,9 +348,7 @@ def _require_same_date_order(
         for stored_line in imported_lines
         if (stored_line.day.day, stored_line.day.month) in days
     }
-    if swapped_digests and (
-        len(new_lines) > 1 or any(line.provider_ids for statement in statements for line in statement.lines)
-    ):
+    if swapped_digests and (len(new_lines) > 1 or _has_provider_ids(statements)):
         swapped_digests.difference_update(hash_line(account, stored_line) for stored_line in iterate_lines(statements))
         if swapped_digests.issuperset(map(turned, new_lines)):
             reason = "the file's rows were already imported with day and month swapped, and would be imported twice"
@@ -380,12 +361,8 @@ def _require_rows_once(new_lines: Iterable[StoredLine], imported_lines: Iterable
     """Raise `MatchingError` if a provider's row id shows that the row would be imported twice."""
 
     def named(lines: Iterable[StoredLine]) -> Iterator[tuple[str, int, int]]:
-        for stored_line in lines:
-            for match in (
-                ()
-                if is_bank_line(stored_line)
-                else filter(None, map(_STRIPE_ROW_ID.match, (stored_line.reference, stored_line.text)))
-            ):
+        for stored_line in filterfalse(is_bank_line, lines):
+            for match in filter(None, map(_STRIPE_ROW_ID.match, (stored_line.reference, stored_line.text))):
                 if match[0].startswith("txn_") or (
                     match.string == stored_line.reference and stored_line.kind in (LineKind.PAYMENT, LineKind.PAYOUT)
                 ):

@@ -48,11 +48,9 @@ def index_accepted_pairs(
     """Convert accepted matches from ids to (line index, entry index) pairs, skipping lines and entries that no longer
     exist.
     """
-    index_by_id = (
-        {id: index for index, stored_line in enumerate(lines) for id in (stored_line.id, *stored_line.previous_ids)}
-        if accepted
-        else {}
-    )
+    if not accepted:
+        return []
+    index_by_id = {id: index for index, line in enumerate(lines) for id in (line.id, *line.previous_ids)}
     candidates = (
         (index_by_id[line], entries.find_by_key(transfer)[:1]) for line, transfer in accepted if line in index_by_id
     )
@@ -447,15 +445,8 @@ class MatchResult(NamedTuple):
             if state not in NO_ACTION_STATES and index not in linked_entries:
                 suggestions = tuple(self.suggested.lines_for(index)) if state is MatchState.AMBIGUOUS else ()
                 summing_lines = () if suggestions else tuple(self.sum_lines_by_entry.get(index, ()))
-                yield OpenItem(
-                    state,
-                    (),
-                    (index,),
-                    -self.amounts[index],
-                    suggestions,
-                    summing_lines,
-                    0 if suggestions or summing_lines else self.candidate_count,
-                )
+                candidate_count = 0 if suggestions or summing_lines else self.candidate_count
+                yield OpenItem(state, (), (index,), -self.amounts[index], suggestions, summing_lines, candidate_count)
 
 
 def match_lines(
@@ -517,11 +508,9 @@ def _find_with_deduction(sums: Iterable[SumSearch], amount: int, day: int) -> tu
     a coincidence.
     """
     near_matches = [(search, terms) for search in sums if (terms := search.find_with_deduction(amount, day))]
-    return (
-        next((_flatten_indexes(terms) for search, terms in near_matches if not search.is_crowded(amount, day)), None)
-        if near_matches
-        else ()
-    )
+    if not near_matches:
+        return ()
+    return next((_flatten_indexes(terms) for search, terms in near_matches if not search.is_crowded(amount, day)), None)
 
 
 class _Matcher:
@@ -605,14 +594,10 @@ class _Matcher:
         unlinked_entries = [index for index, state in enumerate(self._entry_states) if state is MatchState.TIMING]
         duplicate_entries = [index for item in self._open_items if not item.lines for index in item.entries]
         missing_amounts = self._compute_missing_amounts()
-        suggestions = AmountSuggestions(
-            missing_amounts, self._days, self._entries, [*unlinked_entries, *duplicate_entries]
-        )
-        items = self._add_combinations(
-            [self._add_suggestions(item, suggestions) for item in self._open_items],
-            [*unlinked_entries, *duplicate_entries],
-            suggestions,
-        )
+        free_entries = [*unlinked_entries, *duplicate_entries]
+        suggestions = AmountSuggestions(missing_amounts, self._days, self._entries, free_entries)
+        items = [self._add_suggestions(item, suggestions) for item in self._open_items]
+        items = self._add_combinations(items, free_entries, suggestions)
         self._classify_by_date(unlinked_entries, suggestions, grace_days, covered_until)
         payouts = ((batch, line) for line, batch in self._batch_by_payout_line.items() if line in missing_amounts)
         sums = {batch: line for batch, line in payouts if next(suggestions.entries_for(line), None) is not None}
@@ -649,12 +634,14 @@ class _Matcher:
         if not item.lines:
             return item._replace(suggested=tuple(suggestions.lines_for(item.entries[0])))
         entries = tuple(suggestions.entries_for(item.lines[0]))
-        if not entries:
-            return item
+        return self._mark_ambiguous(item._replace(suggested=entries)) if entries else item
+
+    def _mark_ambiguous(self, item: OpenItem) -> OpenItem:
+        """Note that the ledger may contain an item's statement line, if that line counts as missing so far."""
         if item.state is not MatchState.MISSING_HERE:
-            return item._replace(suggested=entries)
+            return item
         self._line_states[item.lines[0]] = MatchState.AMBIGUOUS
-        return item._replace(state=MatchState.AMBIGUOUS, suggested=entries)
+        return item._replace(state=MatchState.AMBIGUOUS)
 
     def _add_combinations(
         self, items: Sequence[OpenItem], free_entries: Sequence[int], suggestions: AmountSuggestions
@@ -668,12 +655,8 @@ class _Matcher:
         """
         amounts, days = self._entries.amounts, self._entries.days
         differing_items = [open_item for open_item in items if open_item.lines and open_item.entries]
-        unexplained_items = (
-            {open_item.lines[0]: open_item for open_item in items if open_item.lines and not open_item.suggested}
-            if free_entries or differing_items
-            else {}
-        )
-        if not unexplained_items:
+        unexplained_items = {item.lines[0]: item for item in items if item.lines and not item.suggested}
+        if not unexplained_items or not (free_entries or differing_items):
             return list(items)
         open_parts = [SumTerm(days[index], amounts[index], (index,)) for index in free_entries]
         first_day = min(self._days)
@@ -746,13 +729,8 @@ class _Matcher:
             )
         remaining_lines = [index for index in remaining_lines if not explanations[index]]
         open_parts = self._drop_opening_entries(open_parts)
-        for index, certain_entries in (
-            self._search_exhaustively(
-                [unexplained_items[line_index] for line_index in remaining_lines], items, open_parts, suggestions
-            )
-            if open_parts
-            else ()
-        ):
+        remaining_items = [unexplained_items[index] for index in remaining_lines]
+        for index, certain_entries in self._search_exhaustively(remaining_items, items, open_parts, suggestions):
             explanations[index] = certain_entries or ()
             inconclusive_lines.update([] if certain_entries else [index])
         self._candidate_count = (
@@ -800,7 +778,7 @@ class _Matcher:
         A combined payment is a sum of unmatched ledger entries. An instalment adds up to one entry together with other
         lines. Each index is paired with the indexes of the entries, or with None if the search could not identify them.
         """
-        if not unexplained_items:
+        if not unexplained_items or not open_parts:
             return
         entries = ExhaustiveSumSearch(open_parts)
         lines = ExhaustiveSumSearch(
@@ -814,12 +792,9 @@ class _Matcher:
             amount, combination = item.difference, entries.find(item.difference)
             # The sum includes the item's own difference.
             if combination and item.entries in [term.indexes for term in combination]:
+                other_parts = (term for term in open_parts if term.indexes != item.entries)
                 is_tried = len(open_parts) <= SEARCHED_TERMS_MAX
-                combination = (
-                    ExhaustiveSumSearch(term for term in open_parts if term.indexes != item.entries).find(amount)
-                    if is_tried
-                    else None
-                )
+                combination = ExhaustiveSumSearch(other_parts).find(amount) if is_tried else None
             if combination != ():
                 yield item.lines[0], None if combination is None else _flatten_indexes(combination)
             elif is_few:
@@ -837,13 +812,8 @@ class _Matcher:
             return item
         for entry in combined_entries:
             self._sum_lines_by_entry[entry].append(line)
-        item = item._replace(
-            combination=combined_entries, candidate_count=0 if combined_entries else self._candidate_count
-        )
-        if item.state is not MatchState.MISSING_HERE:
-            return item
-        self._line_states[line] = MatchState.AMBIGUOUS
-        return item._replace(state=MatchState.AMBIGUOUS)
+        candidate_count = 0 if combined_entries else self._candidate_count
+        return self._mark_ambiguous(item._replace(combination=combined_entries, candidate_count=candidate_count))
 
     def _match(self, line: int, entry: int) -> None:
         self._line_states[line] = self._entry_states[entry] = MatchState.MATCHED
@@ -906,12 +876,8 @@ class _Matcher:
         reported = Component(refund_lines, [index for index in reversals if index not in in_transit])
         if not self._difference(remainder) or self._settle_if_balanced(reported).lines:
             return remainder
-        return Component(
-            *(
-                sorted(set(indexes).difference(part))
-                for indexes, part in zip(remainder, (refund_lines, reversals), strict=True)
-            )
-        )
+        other_lines = sorted(set(remainder.lines).difference(refund_lines))
+        return Component(other_lines, sorted(set(remainder.entries).difference(reversals)))
 
     def _list_reversals(self, entries: Iterable[int]) -> list[int]:
         """Return those ledger entries that reverse a payment completely or in part, in posting order."""
@@ -1116,14 +1082,12 @@ class _Matcher:
         """
         days = self._entries.days
         explicit_links = (self._accepted_line_by_entry, self._repairs, self._original_by_entry)
-        return Component(
-            component.lines,
-            [
-                entry
-                for entry in component.entries
-                if days[entry] <= day or any(entry in links for links in explicit_links)
-            ],
-        )
+        entries = [
+            entry
+            for entry in component.entries
+            if days[entry] <= day or any(entry in links for links in explicit_links)
+        ]
+        return Component(component.lines, entries)
 
     def _drop_reversed_duplicates(self, indexes: Sequence[int], matched_bookings: _BookingDates) -> list[int]:
         """Mark each statement line that the bank booked twice and then reversed as reconciled, together with the

@@ -82,20 +82,17 @@ def translate_titles(titles: Sequence[str], rows: Sequence[Sequence[str]]) -> li
     `rows` are its first data rows.
     """
     translated_titles = _translate_known_titles(titles)
+    inferred_titles = _infer_titles(titles, rows)
     if {DATE, ID, *MONEY_TITLES} <= set(translated_titles):
-        inferred_titles = _infer_titles(titles, rows) or {}
         additional_titles = {
             column: title
-            for column, title in inferred_titles.items()
+            for column, title in (inferred_titles or {}).items()
             if title not in translated_titles and translated_titles[column] not in TITLE_TRANSLATIONS
         }
         return [additional_titles.get(column, title) for column, title in enumerate(translated_titles)]
-    inferred_only = _infer_titles(titles, rows)
-    return (
-        None
-        if inferred_only is None
-        else [inferred_only.get(column, title.lower()) for column, title in enumerate(titles)]
-    )
+    if inferred_titles is None:
+        return None
+    return [inferred_titles.get(column, title.lower()) for column, title in enumerate(titles)]
 
 
 def _translate_known_titles(titles: Sequence[str]) -> list[str]:
@@ -172,17 +169,10 @@ def _is_money(rows: Sequence[Sequence[str]], column: int) -> bool:
     net.
     """
     with_net = [row for row in rows if row[column + 3]]  # Cart items have no net amount.
-    return (
-        bool(with_net)
-        and all(_CURRENCY.fullmatch(row[column]) for row in rows)
-        and any(
-            all(
-                amounts is not None and amounts[0] + amounts[1] == amounts[2]
-                for amounts in _parse_columns(with_net, range(column + 1, column + 4), sign)
-            )
-            for sign in DECIMAL_SEPARATORS
-        )
-    )
+    if not with_net or not all(_CURRENCY.fullmatch(row[column]) for row in rows):
+        return False
+    readings = (_parse_columns(with_net, range(column + 1, column + 4), sign) for sign in DECIMAL_SEPARATORS)
+    return any(all(sums and sums[0] + sums[1] == sums[2] for sums in reading) for reading in readings)
 
 
 def _parse_columns(
@@ -196,13 +186,8 @@ def _parse_columns(
 
 
 def _is_day(cell: str) -> bool:
-    try:
+    with suppress(ValueError):
         return bool(parse_day(cell))
-    except ValueError:
-        return _is_month_first(cell)
-
-
-def _is_month_first(cell: str) -> bool:
     with suppress(ValueError):
         return bool(parse_day(cell, "mdy"))
     return False

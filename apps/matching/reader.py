@@ -140,25 +140,19 @@ def _check_balances(statements: list[ParsedStatement], account_currency: Account
 
     Return the statements unchanged.
     """
+    format_amount = account_currency.format_amount
     for statement in statements:
         if statement.opening is None or statement.closing is None:
             continue
         total = statement.opening + sum(line.amount for line in statement.lines)
         if total != statement.closing:
-            sums = (
-                f"opens with {account_currency.format_amount(statement.opening)} and adds up to "
-                f"{account_currency.format_amount(total)}"
-            )
-            reason = f"{statement.name} {sums}, but closes with {account_currency.format_amount(statement.closing)}"
+            sums = f"opens with {format_amount(statement.opening)} and adds up to {format_amount(total)}"
+            reason = f"{statement.name} {sums}, but closes with {format_amount(statement.closing)}"
             raise MatchingError(f"{reason}: lines are missing, or were changed; download the file again")
     for previous_statement, next_statement in pairwise(statements):
         if _is_continuous(previous_statement, next_statement):
             continue
-        reason = (
-            f"{previous_statement.name} closes with {account_currency.format_amount(previous_statement.closing or 0)}"
-        )
-        reason += (
-            f", and {next_statement.name} opens with {account_currency.format_amount(next_statement.opening or 0)}"
-        )
+        reason = f"{previous_statement.name} closes with {format_amount(previous_statement.closing or 0)}"
+        reason += f", and {next_statement.name} opens with {format_amount(next_statement.opening or 0)}"
         raise MatchingError(f"{reason}: a statement is missing in between, so import that statement first")
     return statements

@@ -1,7 +1,6 @@
 """Parses CSV reports of payment providers and banks, including files that a spreadsheet has saved again."""
 
 import re
-import sys
 import tomllib
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
@@ -226,10 +225,8 @@ def _parse_mapping(document: dict[str, Any], path: Path) -> ColumnMapping:
     has_minor_units = columns.pop("minor_units", False) is True
     if (negative_credits := columns.pop("negative_credits", "")) not in ("", "in", "out"):
         raise MatchingError(f'the mapping {path} has negative_credits = {negative_credits!r}: write "in" or "out"')
-    if unknown_keys := set(columns) - SINGLE_COLUMN_FIELDS - MULTI_COLUMN_FIELDS or set(document) - {
-        "columns",
-        *OTHER_MAPPING_KEYS,
-    }:
+    unknown_fields = set(columns) - SINGLE_COLUMN_FIELDS - MULTI_COLUMN_FIELDS
+    if unknown_keys := unknown_fields or set(document) - {"columns", *OTHER_MAPPING_KEYS}:
         allowed_keys_text = (
             f"[columns] may have {COLUMN_KEYS_HELP}; the other top-level keys are {', '.join(OTHER_MAPPING_KEYS)}"
         )
@@ -357,17 +354,6 @@ class _RowAmounts(NamedTuple):
     fee: int
 
 
-class _NearMiss(NamedTuple):
-    """A CSV column mapping that almost fits a file, with the titles that the file is missing.
-
-    It is used for the error message.
-    """
-
-    missing_count: int
-    name: str
-    titles: list[str]
-
-
 def read_settlement(
     text: FileText,
     mappings: Sequence[ColumnMapping],
@@ -402,11 +388,8 @@ def _split_by_account(
         yield from _build_statements(all_rows, mapping, account_currency, hints)
         return
     numbers = sorted({row.cell(title) for row in all_rows} - {""})
-    if numbers[1:] and (
-        unassigned_row := next(
-            (row for row in all_rows if not row.cell(title) and (not row.label or row.label in TOTAL_LABELS)), None
-        )
-    ):
+    unassigned_rows = (row for row in all_rows if not row.cell(title) and (not row.label or row.label in TOTAL_LABELS))
+    if numbers[1:] and (unassigned_row := next(unassigned_rows, None)):
         raise MatchingError(
             f"line {unassigned_row.line_number} has no account under {title}, but the file covers several accounts: "
             "fill in that cell"
@@ -414,16 +397,10 @@ def _split_by_account(
     for account_number in numbers or [""]:
         if numbers[1:] and account_number != number:
             yield ParsedStatement("the file", account_number, None, None, [])
-        else:
-            rows = (
-                CompressedList(row for row in all_rows if row.cell(title) == account_number)
-                if numbers[1:]
-                else all_rows
-            )
-            yield from (
-                statement._replace(account_number=account_number)
-                for statement in _build_statements(rows, mapping, account_currency, hints)
-            )
+            continue
+        rows = CompressedList(row for row in all_rows if row.cell(title) == number) if numbers[1:] else all_rows
+        for statement in _build_statements(rows, mapping, account_currency, hints):
+            yield statement._replace(account_number=account_number)
 
 
 def _build_statements(
@@ -560,7 +537,7 @@ def _find_columns(rows: Sequence[CsvRow], has_contents: Callable[[Iterable[str]]
 
 def _detect_currency_column(rows: Sequence[CsvRow], mapping: ColumnMapping, currency: str) -> str | None:
     """Return the title of the column that gives each amount's currency, unless the mapping or a title settles that."""
-    if "currency" in mapping.column or _find_fixed_currency(mapping):
+    if _has_currency(mapping):
         return None
     amount_titles = mapping.amount_titles
     rows_with_amounts = (row for row in rows if any(map(row.cell, amount_titles)))
@@ -582,13 +559,8 @@ def _list_skipped_checks(
     if mapping.name in BUILT_IN_MAPPINGS:
         return
     amounts = (cell for row in rows for cell in map(row.cell, mapping.amount_titles) if cell)
-    if not (
-        has_currency_column
-        or "currency" in mapping.column
-        or mapping.has_currency_heading
-        or _find_fixed_currency(mapping._replace(currency=""))
-        or all(map(CURRENCY_IN_AMOUNT.search, amounts))
-    ):
+    is_stated = has_currency_column or mapping.has_currency_heading or _has_currency(mapping._replace(currency=""))
+    if not is_stated and not all(map(CURRENCY_IN_AMOUNT.search, amounts)):
         titles = _find_columns(rows, has_currencies)
         if mapping.currency:
             yield "the currency (set by the mapping)"
@@ -675,7 +647,7 @@ def _read_table(
     text: FileText, mappings: Sequence[ColumnMapping], account_currency: AccountCurrency, dialect: CsvDialect
 ) -> tuple[ColumnMapping, CompressedList[CsvRow]]:
     """Find the CSV header row and the column mapping whose titles match it. Return that mapping and the data rows."""
-    nearest_miss = _NearMiss(sys.maxsize, "", [])
+    near_misses = list[tuple[int, str, list[str]]]()
     headers = list(list_header_candidates(text, dialect))
     for header in headers:
         titles = [cell.lower() or f"column {number}" for number, cell in enumerate(header.cells, 1)]
@@ -685,16 +657,13 @@ def _read_table(
             if not missing_titles:
                 return _apply_mapping(text, header, mapping, account_currency)
             if 3 * len(missing_titles) <= 2 * len(mapping.required_titles) or len(mappings) == 1:
-                nearest_miss = min(nearest_miss, _NearMiss(len(missing_titles), mapping.name, missing_titles))
+                near_misses.append((len(missing_titles), mapping.name, missing_titles))
     paypal_mapping = next((candidate for candidate in mappings if candidate.name == paypal.MAPPING_NAME), None)
     if paypal_mapping and (paypal_table := _read_translated_paypal(text, headers, paypal_mapping.decisions)):
         return paypal_table
     names = ", ".join(candidate.name for candidate in mappings)
-    hint = (
-        f"; for {nearest_miss.name} it is missing {', '.join(map(repr, nearest_miss.titles))}"
-        if nearest_miss.titles
-        else ""
-    )
+    _, nearest_name, missing_titles = min(near_misses, default=(0, "", []))
+    hint = f"; for {nearest_name} it is missing {', '.join(map(repr, missing_titles))}" if missing_titles else ""
     message = f"the file's columns do not match {names}{hint}: describe them with --mapping FILE"
     if (own_header := choose_header(headers)) is None:
         raise MatchingError(message)
@@ -715,23 +684,22 @@ def _apply_mapping(
     """Return the mapping with this file's currency column or heading, and the data rows."""
     titles = [cell.lower() for cell in header.cells]
     mapping = mapping._replace(names=dict(zip(titles, header.cells, strict=True)), heading=read_heading(text, header))
-    mapping = _add_currency_column(mapping, titles, header.sample_rows)
-    if "currency" not in mapping.column and not _find_fixed_currency(mapping):
+    if not _has_currency(mapping):
+        mapping = _add_currency_column(mapping, titles, header.sample_rows)
+    if not _has_currency(mapping):
         has_heading = require_heading_currency(text, header, account_currency.currency)
         mapping = mapping._replace(has_currency_heading=has_heading)
     return mapping, _read_rows(text, header, titles, mapping)
 
 
 def _add_currency_column(mapping: ColumnMapping, titles: list[str], rows: Sequence[Sequence[str]]) -> ColumnMapping:
-    """Return the column mapping with the CSV's currency column added, if the mapping names none.
+    """Return the column mapping with the CSV's currency column added, for a mapping that names no currency.
 
     The column is found by its title, or as an untitled column of currency codes after an amount. Such a column gets a
     title in `titles`.
     """
     amounts = {amount_title.lower() for amount_title in mapping.amount_titles}
-    for index, title in enumerate(
-        titles if "currency" not in mapping.column and not _find_fixed_currency(mapping) else ()
-    ):
+    for index, title in enumerate(titles):
         cells = {row[index] for row in rows if index < len(row) and row[index]}
         if cells and all(cell in CURRENCIES_BY_SYMBOL or re.fullmatch("[A-Za-z]{3}", cell) for cell in cells):
             if not title and index and titles[index - 1] in amounts and CURRENCIES.issuperset(cells):
@@ -809,12 +777,8 @@ def _check_columns(
 ) -> None:
     """Raise `MatchingError` if a column could change the meaning of a row, and is not understood."""
     all_titles, amount_titles, currency = rows[0].index_by_title, mapping.amount_titles, account_currency.currency
-    text_titles = {
-        mapping.column.get("type", ""),
-        *mapping.columns.get("text", ()),
-        *mapping.columns.get("references", ()),
-    }
-    text_titles = set(map(str.lower, text_titles))
+    free_titles = (*mapping.columns.get("text", ()), *mapping.columns.get("references", ()))
+    text_titles = {title.lower() for title in (mapping.column.get("type", ""), *free_titles)}
     checked_fields = ("type", "currency") if mapping.has_detected_currency else ("type",)
     understood_titles = {title.lower() for field, title in mapping.column.items() if field not in checked_fields}
     understood_titles.update(map(str.lower, amount_titles))
@@ -997,6 +961,10 @@ def _analyze_paypal_rows(
     return unmoved_lines, [row for row in rows if row.line_number in balance_only_lines], gap
 
 
+def _has_currency(mapping: ColumnMapping) -> bool:
+    return "currency" in mapping.column or bool(_find_fixed_currency(mapping))
+
+
 def _find_fixed_currency(mapping: ColumnMapping) -> str | None:
     """Return the currency of the whole CSV file, if the column mapping or an amount title such as `Amount (EUR)` names
     one.
@@ -1129,11 +1097,9 @@ def _parse_row_amounts(row: CsvRow, mapping: ColumnMapping, formats: _FileFormat
 def _parse_amount_cell(row: CsvRow, title: str, formats: _FileFormats) -> int:
     side_match = AMOUNT_WITH_SIDE.fullmatch(cell := row.cell(title))
     try:
-        return (
-            abs(formats.amounts.parse(side_match[1])) * SIGN_BY_SIDE[side_match[2].lower()]
-            if side_match
-            else formats.amounts.parse(cell)
-        )
+        if side_match:
+            return abs(formats.amounts.parse(side_match[1])) * SIGN_BY_SIDE[side_match[2].lower()]
+        return formats.amounts.parse(cell)
     except ValueError as error:
         raise MatchingError(f"line {row.line_number}, {title}: {error}") from error
 

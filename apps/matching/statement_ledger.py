@@ -140,11 +140,8 @@ class StatementLedger:
         account = self._load_statements_account()
         if account is None:
             return None
-        return (
-            Side.CREDIT
-            if (account.code == _CODE_BY_MONEY_IN_SIDE[Side.CREDIT]) != bool(self._load_flip_notes())
-            else Side.DEBIT
-        )
+        was_credit = account.code == _CODE_BY_MONEY_IN_SIDE[Side.CREDIT]
+        return Side.CREDIT if was_credit != bool(self._load_flip_notes()) else Side.DEBIT
 
     def _load_flip_notes(self) -> list[bytes]:
         return [
@@ -160,7 +157,7 @@ class StatementLedger:
         """
         flip_notes = self._load_flip_notes()
         if self.load_money_in_side() is not money_in_side:
-            self._delete_notes(flip_notes, ledger)
+            self._delete_notes(self._notes_account, flip_notes, ledger)
             self._save_notes([] if flip_notes else [_SIDE_FLIPPED_NOTE], ledger)
 
     def load_ledger_number(self) -> int | None:
@@ -177,33 +174,18 @@ class StatementLedger:
         `money_in_side` is the side of our account on which money comes in.
         """
         description = f"what the bank says of {uuid.UUID(bytes=self.account)}"
-        accounts = [
+        code, counter_account = _CODE_BY_MONEY_IN_SIDE[money_in_side], _shared_counter_account_id(ledger, self._owner)
+        self._create_internal_accounts(
+            Account(self.statements, ledger, code=code, reference=self.account, description=description),
             Account(
-                self.statements,
-                ledger,
-                code=_CODE_BY_MONEY_IN_SIDE[money_in_side],
-                reference=self.account,
-                description=description,
-                kept_by=ACCOUNT_OWNER,
-                owner=self._owner,
+                self._matches_account, ledger, reference=self.account, description="which entries lines were said to be"
             ),
-            Account(
-                self._matches_account,
-                ledger,
-                reference=self.account,
-                description="which entries lines were said to be",
-                kept_by=ACCOUNT_OWNER,
-                owner=self._owner,
-            ),
-            Account(
-                _shared_counter_account_id(ledger, self._owner),
-                ledger,
-                description="the other side of all statements",
-                kept_by=ACCOUNT_OWNER,
-                owner=self._owner,
-            ),
-        ]
-        _require_posted(self._client.create_accounts(accounts).results())
+            Account(counter_account, ledger, description="the other side of all statements"),
+        )
+
+    def _create_internal_accounts(self, *accounts: Account) -> None:
+        owned_accounts = [replace(account, kept_by=ACCOUNT_OWNER, owner=self._owner) for account in accounts]
+        _require_posted(self._client.create_accounts(owned_accounts).results())
 
     def load_lines(self) -> list[StoredLine]:
         """Return all imported lines that have not been reversed."""
@@ -253,22 +235,9 @@ class StatementLedger:
         for entry in entries:
             id = first_unspent_id(custom(hashlib.sha256(_ACCEPTED_HASH_PREFIX + line + entry).digest()), reversed_ids)
             description = str(uuid.UUID(bytes=entry))
-            transfers.append(
-                Transfer(
-                    _shared_counter_account_id(ledger, self._owner),
-                    self._matches_account,
-                    1,
-                    ledger,
-                    id=id,
-                    reference=line,
-                    description=description,
-                )
-            )
+            transfers.append(self._build_note(self._matches_account, ledger, id, line, description))
         for match in (note for entry, note in previous_matches.items() if entry not in entries):
-            note_transfer = Transfer(
-                _shared_counter_account_id(ledger, self._owner), self._matches_account, 1, ledger, id=match.id
-            )
-            transfers.append(_build_reversal(note_transfer))
+            transfers.append(_build_reversal(self._build_note(self._matches_account, ledger, match.id)))
         for transfer in transfers:
             _require_posted([self._client.post_transfer(transfer)])
         return [as_id(recorded_transfer.id) for recorded_transfer in transfers[: len(entries)]]
@@ -288,38 +257,34 @@ class StatementLedger:
 
     def load_statement_numbers(self) -> set[StatementNumber]:
         """Return the numbers of the imported bank statements."""
-        return set(self._load_number_notes()[0].values())
+        return set(self._load_number_notes().values())
 
     def load_bank_account_numbers(self) -> set[str]:
         """Return the bank account numbers that appeared in the imported statements."""
-        return {
-            account_number
-            for note in self._load_notes(self._notes_account)[0]
-            if (account_number := _parse_bank_account_number(note.description))
-        }
+        return set(filter(None, self._load_note_texts(_BANK_ACCOUNT_NOTE_PREFIX)))
+
+    def _load_note_texts(self, prefix: str) -> list[str]:
+        """Return the rest of each note that starts with `prefix`."""
+        texts = (note.description for note in self._load_notes(self._notes_account)[0])
+        return [text.removeprefix(prefix) for text in texts if text.startswith(prefix)]
 
     def load_zero_balance_day(self) -> date | None:
         """Return the first day of the first statement if its opening balance was zero, and None otherwise."""
         days = []
-        for note in self._load_notes(self._notes_account)[0]:
-            if note.description.startswith(_ZERO_BALANCE_NOTE_PREFIX):
-                with suppress(ValueError):  # Ignore a transfer that was posted by hand.
-                    days.append(date.fromisoformat(note.description.removeprefix(_ZERO_BALANCE_NOTE_PREFIX)))
+        for text in self._load_note_texts(_ZERO_BALANCE_NOTE_PREFIX):
+            with suppress(ValueError):  # Ignore a transfer that was posted by hand.
+                days.append(date.fromisoformat(text))
         return min(days, default=None)
 
     def save_zero_balance_day(self, day: date, ledger: int) -> None:
         """Record that the bank account's balance was zero before this day."""
         self._save_notes([f"{_ZERO_BALANCE_NOTE_PREFIX}{day}"], ledger)
 
-    def _load_number_notes(self) -> tuple[dict[bytes, StatementNumber], set[bytes]]:
-        """Return the numbers of imported statements, keyed by the id of the transfer that records each, and the ids of
-        such transfers that were reversed.
-        """
-        notes, reversed_ids = self._load_notes(self._notes_account)
+    def _load_number_notes(self) -> dict[bytes, StatementNumber]:
+        """Return the numbers of imported statements, keyed by the id of the transfer that records each."""
+        notes = self._load_notes(self._notes_account)[0]
         numbers = {bytes(note.transfer_id): _parse_statement_number(note.description) for note in notes}
-        return {
-            id: statement_number for id, statement_number in numbers.items() if statement_number is not None
-        }, reversed_ids
+        return {id: number for id, number in numbers.items() if number is not None}
 
     def _load_notes(self, account: bytes) -> tuple[list[Entry], set[bytes]]:
         """Return an internal account's metadata transfers that have not been reversed, and the ids of those
@@ -358,9 +323,7 @@ class StatementLedger:
 
     def delete_day_balances(self, file: bytes, ledger: int) -> None:
         """Delete the daily balances that were recorded for a file."""
-        self._delete_notes(
-            (note.transfer_id for note in self._load_notes(self._notes_account)[0] if note.reference == file), ledger
-        )
+        self._delete_file_notes(self._notes_account, file, ledger)
 
     def _save_notes(self, notes: Iterable[str], ledger: int, file: bytes = b"") -> None:
         self._post_notes(self._notes_account, "which statements were taken", _NOTE_HASH_PREFIX, notes, ledger, file)
@@ -369,22 +332,18 @@ class StatementLedger:
         self, account_id: bytes, purpose: str, hash_prefix: bytes, notes: Iterable[str], ledger: int, file: bytes
     ) -> None:
         """Store each note as a transfer to an internal account. Repeating the call changes nothing."""
-        account = Account(
-            account_id, ledger, reference=self.account, description=purpose, kept_by=ACCOUNT_OWNER, owner=self._owner
-        )
-        _require_posted(self._client.create_accounts([account]).results())
-        reversed_ids, counter = self._load_notes(account_id)[1], _shared_counter_account_id(ledger, self._owner)
+        self._create_internal_accounts(Account(account_id, ledger, reference=self.account, description=purpose))
+        reversed_ids = self._load_notes(account_id)[1]
         for note in notes:
             digest = hashlib.sha256(hash_prefix + self.account + file + note.encode()).digest()
             id = first_unspent_id(custom(digest), reversed_ids)
-            transfer = Transfer(counter, account_id, 1, ledger, id=id, reference=file or NO_ID, description=note)
+            transfer = self._build_note(account_id, ledger, id, file or NO_ID, note)
             _require_posted([self._client.post_transfer(transfer)])
 
     def delete_statement_numbers(self, numbers: Collection[StatementNumber], ledger: int) -> None:
         """Delete the records of these statement numbers."""
-        self._delete_notes(
-            (id for id, statement_number in self._load_number_notes()[0].items() if statement_number in numbers), ledger
-        )
+        ids = (id for id, statement_number in self._load_number_notes().items() if statement_number in numbers)
+        self._delete_notes(self._notes_account, ids, ledger)
 
     def delete_bank_account_notes(self, ledger: int) -> None:
         """Delete the stored bank account numbers and the stored date of a zero opening balance.
@@ -392,19 +351,21 @@ class StatementLedger:
         Call this after the last bank statement line is withdrawn.
         """
         notes = self._load_notes(self._notes_account)[0]
-        bank_notes = (
-            note
-            for note in notes
-            if note.description.startswith((_BANK_ACCOUNT_NOTE_PREFIX, _ZERO_BALANCE_NOTE_PREFIX))
-        )
-        self._delete_notes((note.transfer_id for note in bank_notes), ledger)
+        prefixes = (_BANK_ACCOUNT_NOTE_PREFIX, _ZERO_BALANCE_NOTE_PREFIX)
+        ids = (note.transfer_id for note in notes if note.description.startswith(prefixes))
+        self._delete_notes(self._notes_account, ids, ledger)
 
-    def _delete_notes(self, ids: Iterable[bytes], ledger: int) -> None:
+    def _delete_file_notes(self, account: bytes, file: bytes, ledger: int) -> None:
+        ids = (note.transfer_id for note in self._load_notes(account)[0] if note.reference == file)
+        self._delete_notes(account, ids, ledger)
+
+    def _delete_notes(self, account: bytes, ids: Iterable[bytes], ledger: int) -> None:
         for id in ids:
-            note_transfer = Transfer(
-                _shared_counter_account_id(ledger, self._owner), self._notes_account, 1, ledger, id=id
-            )
-            _require_posted([self._client.post_transfer(_build_reversal(note_transfer))])
+            _require_posted([self._client.post_transfer(_build_reversal(self._build_note(account, ledger, id)))])
+
+    def _build_note(self, account: bytes, ledger: int, id: bytes, reference: bytes = NO_ID, text: str = "") -> Transfer:
+        counter_account = _shared_counter_account_id(ledger, self._owner)
+        return Transfer(counter_account, account, 1, ledger, id=id, reference=reference, description=text)
 
     def load_files(self) -> LineIdsByFile:
         """Return the ids of the statement lines in each imported file, keyed by file id, as of the last call to
@@ -420,26 +381,12 @@ class StatementLedger:
 
     def save_file(self, file: bytes, lines: Collection[bytes], ledger: int) -> None:
         """Record which statement lines an imported file contains."""
-        spans = list(encode_spans(lines, self._posting_order))
-        notes = (
-            " ".join(spans[start : start + SPANS_PER_NOTE_MAX]) for start in range(0, len(spans), SPANS_PER_NOTE_MAX)
-        )
+        notes = map(" ".join, batched(encode_spans(lines, self._posting_order), SPANS_PER_NOTE_MAX, strict=False))
         self._post_notes(self._files_account, "which lines each file told", _FILE_NOTE_HASH_PREFIX, notes, ledger, file)
 
     def delete_file(self, file: bytes, ledger: int) -> None:
         """Delete the record of which statement lines an imported file contains."""
-        for id in (note.transfer_id for note in self._load_notes(self._files_account)[0] if note.reference == file):
-            _require_posted(
-                [
-                    self._client.post_transfer(
-                        _build_reversal(
-                            Transfer(
-                                _shared_counter_account_id(ledger, self._owner), self._files_account, 1, ledger, id=id
-                            )
-                        )
-                    )
-                ]
-            )
+        self._delete_file_notes(self._files_account, file, ledger)
 
     def read_entries(self, from_ns: int = 0) -> Iterator[EntryPage]:
         """Yield pages of our account's entries that were posted at or after `from_ns`."""
@@ -501,10 +448,7 @@ class StatementLedger:
         if not candidates:
             description = f"the other side of what the bank says of {uuid.UUID(bytes=self.account)}"
             (id,) = self._client.ids_near(self.statements)
-            account = Account(
-                id, ledger, reference=self.statements, description=description, kept_by=ACCOUNT_OWNER, owner=self._owner
-            )
-            _require_posted(self._client.create_accounts([account]).results())
+            self._create_internal_accounts(Account(id, ledger, reference=self.statements, description=description))
             candidates = self._list_counter_accounts(ledger)
         self._counter_account = min(candidates)[1]
         return self._counter_account
@@ -518,12 +462,10 @@ class StatementLedger:
 
         Repeating the call changes nothing.
         """
-        for start in range(0, len(lines), BATCH_TRANSFERS):
-            records = self._client.transfers([line.id for line in lines[start : start + BATCH_TRANSFERS]])
-            line_transfers = (record.transfer for record in records if record is not None)
-            _require_posted(
-                self._client.post_batch([_build_reversal(transfer) for transfer in line_transfers]).results()
-            )
+        for batch in batched(lines, BATCH_TRANSFERS, strict=False):
+            records = self._client.transfers([line.id for line in batch])
+            reversals = [_build_reversal(record.transfer) for record in records if record is not None]
+            _require_posted(self._client.post_batch(reversals).results())
 
 
 def _shared_counter_account_id(ledger: int, owner: str) -> bytes:
@@ -584,16 +526,6 @@ def _parse_day_balances(description: str) -> DayBalances | None:
         )
     except ValueError:
         return None
-
-
-def _parse_bank_account_number(description: str) -> str:
-    """Parse the description of a transfer that records the bank account number.
-
-    Return an empty string for any other text.
-    """
-    return (
-        description.removeprefix(_BANK_ACCOUNT_NOTE_PREFIX) if description.startswith(_BANK_ACCOUNT_NOTE_PREFIX) else ""
-    )
 
 
 def _page_to_lines(page: EntryPage) -> Iterator[StoredLine]:
@@ -689,13 +621,8 @@ def preview_accept(
         remaining_difference = sum(note.difference for note in (*combined_items, *holding_items)) - sum(
             entries.amounts[note] for note in entry_indexes - linked_entries
         )
-        previews.append(
-            AcceptPreview(
-                [line, *(lines[item.lines[0]].id for item in combined_items[1:])],
-                remaining_difference,
-                not holding_items,
-            )
-        )
+        line_ids = [line, *(lines[item.lines[0]].id for item in combined_items[1:])]
+        previews.append(AcceptPreview(line_ids, remaining_difference, not holding_items))
     return next((preview for preview in previews if not preview.remaining_difference), previews[0])
 
 
@@ -828,7 +755,5 @@ def build_repair(
         ledger,
         id=first_unspent_id(id, _collect_undone_ids(entries)),
         reference=ids[0],
-        description=fitted(
-            f"{REPAIR_PREFIX}{item.state.value}: {description}" if description else f"{REPAIR_PREFIX}{item.state.value}"
-        ),
+        description=fitted(REPAIR_PREFIX + item.state.value + (description and f": {description}")),
     )

@@ -89,20 +89,14 @@ def parse_metrics_address(ctx: click.Context, param: click.Parameter, value: str
 
 def account_options[Command: Callable[..., Any]](command: Command) -> Command:
     """Add the --account, --money-in and --grace-days options to a command."""
-    options: tuple[Callable[[Any], Any], ...] = (
-        account_option,
-        money_in_option,
-        click.option(
-            "--grace-days",
-            type=click.IntRange(0, 366),
-            default=GRACE_DAYS,
-            show_default=True,
-            help="Days after an entry's date in which the bank may still report it.",
-        ),
+    grace_days_option = click.option(
+        "--grace-days",
+        type=click.IntRange(0, 366),
+        default=GRACE_DAYS,
+        show_default=True,
+        help="Days after an entry's date in which the bank may still report it.",
     )
-    for option in reversed(options):
-        command = option(command)
-    return command
+    return account_option(money_in_option(grace_days_option(command)))
 
 
 @match.command(name=DEFAULT_SUBCOMMAND)

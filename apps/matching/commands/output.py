@@ -51,21 +51,12 @@ def print_reconciliation(reconciliation: Reconciliation, batches: Mapping[str, i
         (state, str(count["lines"]), str(count["entries"])) for state, count in count_by_state(reconciliation).items()
     ]
     print_table(["state", "lines", "entries"], rows, numbers=["lines", "entries"])
-    for batch, totals_by_kind in summarize_payouts(reconciliation.lines, batches).items():
-        other_text = (
-            f", {reconciliation.format_amount(totals_by_kind['other'])} other" if totals_by_kind["other"] else ""
-        )
-        sums = (
-            f"{reconciliation.format_amount(totals_by_kind['payment'])} paid, "
-            f"{reconciliation.format_amount(totals_by_kind['refund'])} refunded"
-        )
-        total = (
-            f"{reconciliation.format_amount(-totals_by_kind['payout'])} paid out, rest "
-            f"{reconciliation.format_amount(totals_by_kind['rest'])}"
-        )
-        print_line(
-            f"batch {batch}: {sums}, {reconciliation.format_amount(totals_by_kind['fee'])} fees{other_text}: {total}"
-        )
+    for batch, totals in summarize_payouts(reconciliation.lines, batches).items():
+        amounts = {kind: reconciliation.format_amount(total) for kind, total in totals.items()}
+        other_text = f", {amounts['other']} other" if totals["other"] else ""
+        sums = f"{amounts['payment']} paid, {amounts['refund']} refunded, {amounts['fee']} fees{other_text}"
+        payout = reconciliation.format_amount(-totals["payout"])
+        print_line(f"batch {batch}: {sums}: {payout} paid out, rest {amounts['rest']}")
     if items:
         print_table(COLUMNS, [_build_item_row(reconciliation, item) for item in items], numbers=NUMERIC_COLUMNS)
     for warning in filter(
@@ -78,14 +69,9 @@ def describe_skipped_batches(lines: Iterable[StoredLine]) -> str:
     """Return a warning about a payment provider's batch numbers that are missing between the imported batches, or an
     empty string.
     """
-    missing_batches = [
-        str(batch_number) for skipped_range in find_skipped_batches(lines) for batch_number in skipped_range
-    ]
-    return (
-        f"no imported file contains the batch {', '.join(missing_batches[-SKIPPED_BATCHES_MAX:])}: import its report"
-        if missing_batches
-        else ""
-    )
+    batches = [str(number) for skipped_range in find_skipped_batches(lines) for number in skipped_range]
+    listed = ", ".join(batches[-SKIPPED_BATCHES_MAX:])
+    return listed and f"no imported file contains the batch {listed}: import its report"
 
 
 def item_to_json(reconciliation: Reconciliation, item: OpenItem) -> dict[str, object]:
@@ -181,25 +167,13 @@ def _build_item_row(reconciliation: Reconciliation, item: OpenItem) -> list[str]
     """
     if item.lines:
         line = reconciliation.lines[item.lines[0]]
-        cells = [str(line.day), reconciliation.format_amount(line.amount), id_text(line.id), line.reference, line.text]
+        amount, cells = line.amount, [id_text(line.id), line.reference, line.text]
     else:
         index = item.entries[0]
         entries = reconciliation.entries
-        id, amount = id_text(entries.id(index)), reconciliation.format_amount(entries.amounts[index])
-        cells = [str(entries.day(index)), amount, id, _format_reference(entries, index), "ours"]
-    day, amount, id, reference, text = cells
-    suggestion = next(iter(list_suggested_ids(reconciliation, item)), "") or " ".join(
-        list_combination_ids(reconciliation, item)
-    )
+        amount, cells = entries.amounts[index], [id_text(entries.id(index)), _format_reference(entries, index), "ours"]
+    suggestion = " ".join(list_suggested_ids(reconciliation, item)[:1] or list_combination_ids(reconciliation, item))
     if item.candidate_count and item.lines:
         suggestion = f"not ruled out: {item.candidate_count} open"
-    return [
-        item.state.value,
-        day,
-        amount,
-        reconciliation.format_amount(item.difference),
-        id,
-        reference,
-        text,
-        suggestion,
-    ]
+    amounts = map(reconciliation.format_amount, (amount, item.difference))
+    return [item.state.value, str(reconciliation.get_item_day(item)), *amounts, *cells, suggestion]

@@ -56,30 +56,25 @@ def find_unmatched_at_cutoff(
     If the caller may not read accounts, print a note and return an empty list. Raises `EngineStopped` for other
     failures.
     """
+    summaries = []
     try:
-        return _match_accounts_at_cutoff(server, client, ledgers, day, cutoff_ns)
+        with translate_errors(server):
+            for ledger in ledgers:
+                for statement_ledger in iter_statement_ledgers(server, client, ledger, cutoff_ns):
+                    reconciliation = match_stored_lines(statement_ledger, ledger.scale)
+                    if reconciliation.lines:
+                        summaries.append(_summarize_unmatched(statement_ledger.account, ledger, reconciliation, day))
     except EngineStopped as error:
         if not is_permission_denied(error):
             raise
         note_incomplete("unmatched bank statement items are left out, because they require the role read")
         return []
-
-
-def _match_accounts_at_cutoff(
-    server: Server, client: Client, ledgers: Iterable[Ledger], day: date, cutoff_ns: int
-) -> list[UnmatchedSummary]:
-    summaries = []
-    with translate_errors(server):
-        for ledger in ledgers:
-            for statement_ledger, money_in_side in _iter_statement_accounts(server, client, ledger, cutoff_ns):
-                reconciliation = match_stored_lines(statement_ledger, money_in_side, ledger.scale)
-                if reconciliation.lines:
-                    summaries.append(_summarize_unmatched(statement_ledger.account, ledger, reconciliation, day))
     return sorted(summaries, key=lambda summary: (summary.ledger.code, summary.account))
 
 
-def match_stored_lines(statement_ledger: StatementLedger, money_in_side: Side, scale: int) -> Reconciliation:
+def match_stored_lines(statement_ledger: StatementLedger, scale: int) -> Reconciliation:
     """Match an account's entries against its stored statement lines, with the default options."""
+    money_in_side = statement_ledger.load_money_in_side() or Side.DEBIT
     lines, entries = statement_ledger.load_lines(), EntryTable(money_in_side=money_in_side)
     for page in statement_ledger.read_entries():
         entries.extend(page)
@@ -94,19 +89,18 @@ def match_stored_lines(statement_ledger: StatementLedger, money_in_side: Side, s
     return Reconciliation(lines, entries, decision, scale)
 
 
-def _iter_statement_accounts(
-    server: Server, client: Client, ledger: Ledger, cutoff_ns: int
-) -> Iterator[tuple[StatementLedger, Side]]:
-    """Yield a pair for each account that had bank statements at the day's cutoff: its stored statement data, and the
-    side (debit or credit) on which it receives money.
+def iter_statement_ledgers(
+    server: Server, client: Client, ledger: Ledger, cutoff_ns: int = 0
+) -> Iterator[StatementLedger]:
+    """Yield the stored statement data of each account that had bank statements at the cutoff, or now if that is 0.
 
     `ledger` is the internal ledger that stores the statements.
     """
     list_entries = partial(server.call, server.posting.ListEntries)
     for account in client.find_accounts(ledger=ledger.ledger, with_kept=True):
         statement_ledger = StatementLedger(client, bytes(account.reference), list_entries, until_ns=cutoff_ns)
-        if account.id == statement_ledger.statements and account.created_at <= cutoff_ns:
-            yield statement_ledger, statement_ledger.load_money_in_side() or Side.DEBIT
+        if account.id == statement_ledger.statements and (not cutoff_ns or account.created_at <= cutoff_ns):
+            yield statement_ledger
 
 
 def _summarize_unmatched(account: bytes, ledger: Ledger, reconciliation: Reconciliation, day: date) -> UnmatchedSummary:

@@ -153,9 +153,8 @@ class MatchingSession:
         """Reload the imported bank statement lines and the stored facts about their files, which another process may
         have changed.
         """
-        self.statement_numbers = (
-            self.statement_ledger.load_statement_numbers()
-        )  # Read first, because numbers are stored after their lines.
+        # The numbers are read first, because they are stored after their lines.
+        self.statement_numbers = self.statement_ledger.load_statement_numbers()
         self.lines = self.statement_ledger.load_lines()
         self.files = self.statement_ledger.load_files()
         self.bank_account_numbers = self.statement_ledger.load_bank_account_numbers()
@@ -224,22 +223,7 @@ class MatchingSession:
                 except MatchingError as error:
                     deferred_errors[path] = MatchingError(f"{path}: {error}")
                 else:
-                    summary = (
-                        f"{format_count(count_rows(new_lines), 'new line')}{_build_import_note(statements, new_lines)}"
-                    )
-                    left_out = (
-                        f"; left out: {statements_by_path[path][0].skipped_note}"
-                        if statements_by_path[path][0].skipped_note
-                        else ""
-                    )
-                    print_note(f"{path}: {summary}{left_out}")
-                    if proposed_lines := statements_by_path[path][0].proposed_lines:
-                        print_note(f"{path}: read with this mapping, which you can save for --mapping:")
-                        for line in proposed_lines:
-                            print_note(f"  {line}")
-                    checks = (check for statement in statements for check in statement.list_skipped_checks())
-                    if skipped_checks := ", ".join(dict.fromkeys(checks)):
-                        print_note(f"{path}: not checked: {skipped_checks}")
+                    _print_import_notes(path, statements_by_path[path][0], statements, new_lines)
             if len(deferred_errors) == len(pending_paths):
                 return errors_by_path | deferred_errors
             pending_paths = list(deferred_errors)
@@ -274,12 +258,8 @@ class MatchingSession:
             if any(stated_file == file for stated_file, _ in self._day_balances):
                 self.statement_ledger.delete_day_balances(file, self._ensure_statement_ledger())
                 self._day_balances = self.statement_ledger.load_day_balances()
-            if (
-                withdrawn_numbers := (
-                    collect_statement_numbers(statements_by_path[path]) - collect_statement_numbers(shared_statements)
-                )
-                & self.statement_numbers
-            ):
+            numbers = collect_statement_numbers(statements_by_path[path]) - collect_statement_numbers(shared_statements)
+            if withdrawn_numbers := numbers & self.statement_numbers:
                 self.statement_ledger.delete_statement_numbers(withdrawn_numbers, self._ensure_statement_ledger())
                 self.statement_numbers -= withdrawn_numbers
             print_note(f"{path}: {format_count(len(lines), 'line')} withdrawn")
@@ -457,9 +437,8 @@ class MatchingSession:
                     ExitCode.USAGE, f"{id_text(transfer)} is not an entry of this account: check the id and --account"
                 )
             entries.append(index)
-        if (
-            conflict := find_entry_conflict(reconciliation.decision, reconciliation.entries, line, entries)
-        ) is not None:
+        conflict = find_entry_conflict(reconciliation.decision, reconciliation.entries, line, entries)
+        if conflict is not None:
             alternatives = ", ".join(id_text(reconciliation.entries.id(index)) for index in conflict.alternatives)
             message = (
                 f"{id_text(reconciliation.entries.id(conflict.entry))} is already matched with line "
@@ -488,12 +467,8 @@ class MatchingSession:
         """
         if not item.difference:
             raise MatchingError("nothing was posted: the bank and the ledger have the same amount for this item")
-        suggestion = (
-            None
-            if anyway
-            else suggest_match_over_repair(reconciliation.decision, reconciliation.lines, reconciliation.entries, item)
-        )
-        if suggestion is not None:
+        lines, entries, decision, _ = reconciliation
+        if not anyway and (suggestion := suggest_match_over_repair(decision, lines, entries, item)):
             raise MatchingError(
                 f"nothing was posted: {self._describe_suggestion(reconciliation, *suggestion)}, and "
                 "--anyway posts regardless"
@@ -536,16 +511,11 @@ class MatchingSession:
         if objections and not checked:
             raise MatchingError(f"nothing was posted: {objections[0].message}; otherwise pass --checked")
         accounts = (self._options.account, other)
-        transfer = build_repair(
-            item, reconciliation.lines, reconciliation.entries, accounts, self.ledger, self.money_in_side
-        )
+        transfer = build_repair(item, lines, entries, accounts, self.ledger, self.money_in_side)
         if dated:
-            transfer = replace(
-                transfer,
-                effective_at=ClosedDay(reconciliation.get_item_day(item).toordinal(), 0).date_ns,
-                flags=Flag.LATE,
-            )
-        transfer = assign_unused_id(self._client, transfer, reconciliation.entries)
+            day = ClosedDay(reconciliation.get_item_day(item).toordinal(), 0)
+            transfer = replace(transfer, effective_at=day.date_ns, flags=Flag.LATE)
+        transfer = assign_unused_id(self._client, transfer, entries)
         result = self._client.post_transfer(transfer)
         if is_conflict(result.outcome):
             message = f"{id_text(result.id)} was already used to repair this item with another account"
@@ -561,38 +531,24 @@ class MatchingSession:
     def _collect_objections(
         self, reconciliation: Reconciliation, item: OpenItem, reservations: Iterable[OpenAmount]
     ) -> list[RepairObjection]:
+        lines, entries, decision, _ = reconciliation
         missing_periods = [(gap.first, gap.last) for gap in self.find_balance_gaps()]
         missing_periods += ((gap.before.day, gap.after.day) for gap in self.find_missing_statements())
-        missing_periods += find_skipped_batches(reconciliation.lines).values()
-        coverage_end = max(
-            chain((record.day for record in reconciliation.lines), (record.day for record in self.statement_numbers)),
-            default=date.min,
-        )
-        last_payment_day = max(
-            (line.day for line in reconciliation.lines if line.batch and not is_batch_end(line)), default=date.min
-        )
+        missing_periods += find_skipped_batches(lines).values()
+        days = {line.day for line in lines} | {number.day for number in self.statement_numbers}
+        coverage_end = max(days, default=date.min)
+        last_payment_day = max((line.day for line in lines if line.batch and not is_batch_end(line)), default=date.min)
         # A provider may still hold payments after its last batch.
         if coverage_end - last_payment_day <= timedelta(days=RUN_DAYS_MAX):
             coverage_end = last_payment_day
-        is_reported = is_duplicate_of_repair(
-            reconciliation.decision, reconciliation.lines, reconciliation.entries, item
-        )
-        coverage_objections = (
-            ()
-            if is_reported
-            else check_statement_coverage(
-                reconciliation.entries, item, missing_periods, coverage_end, self._options.grace_days
-            )
-        )
-        days = {record.day for record in reconciliation.lines} | {record.day for record in self.statement_numbers}
-        withdrawal_objections = check_withdrawn_line(
-            reconciliation.entries, item, self.statement_ledger.withdrawn.values(), days
-        )
-        return [
-            *withdrawal_objections,
-            *check_repair(reconciliation.decision, reconciliation.lines, reconciliation.entries, item, reservations),
-            *coverage_objections,
+        objections = [
+            *check_withdrawn_line(entries, item, self.statement_ledger.withdrawn.values(), days),
+            *check_repair(decision, lines, entries, item, reservations),
         ]
+        if not is_duplicate_of_repair(decision, lines, entries, item):
+            grace_days = self._options.grace_days
+            objections += check_statement_coverage(entries, item, missing_periods, coverage_end, grace_days)
+        return objections
 
     def _describe_suggestion(self, reconciliation: Reconciliation, line: bytes, entries: Sequence[bytes]) -> str:
         """Describe for the user the ledger entries that may match a bank statement line.
@@ -619,27 +575,20 @@ class MatchingSession:
         accept = " and then ".join(
             f"`posting-engine match accept {id_text(line_id)} {arguments}`" for line_id in preview.lines
         )
-        difference_note = (
-            f", which leaves a difference of {reconciliation.format_amount(preview.remaining_difference)}"
-            if preview.remaining_difference
-            else ""
-        )
-        return f"{message}; {accept} says so{difference_note}"
+        message += f"; {accept} says so"
+        if preview.remaining_difference:
+            message += f", which leaves a difference of {reconciliation.format_amount(preview.remaining_difference)}"
+        return message
 
     def book_differences(self, tolerance: int, other: bytes) -> None:
         """Post a correcting transfer against the account `other` wherever linked statement lines and ledger entries
         differ by at most `tolerance` minor units.
         """
         reconciliation = self.reconcile()
-        for item in list(reconciliation.decision.items()):
-            is_small = is_tolerated(item, reconciliation.lines, reconciliation.entries, tolerance)
-            if (
-                is_small
-                and suggest_match_over_repair(
-                    reconciliation.decision, reconciliation.lines, reconciliation.entries, item
-                )
-                is None
-            ):
+        lines, entries, decision, _ = reconciliation
+        for item in list(decision.items()):
+            is_small = is_tolerated(item, lines, entries, tolerance)
+            if is_small and suggest_match_over_repair(decision, lines, entries, item) is None:
                 self.repair(reconciliation, item, other, anyway=True)
                 print_note(f"a difference of {reconciliation.format_amount(item.difference)} is booked")
 
@@ -727,6 +676,22 @@ def _resolve_money_in_side(stored: Side | None, requested: Side | None) -> Side:
             "--change`"
         )
     return stored or requested or Side.DEBIT
+
+
+def _print_import_notes(
+    path: Path, first: ParsedStatement, statements: Sequence[ParsedStatement], new_lines: Sequence[StoredLine]
+) -> None:
+    """Print what an import has added and left out. `first` is the file's first statement as it was read."""
+    summary = f"{format_count(count_rows(new_lines), 'new line')}{_build_import_note(statements, new_lines)}"
+    left_out = f"; left out: {first.skipped_note}" if first.skipped_note else ""
+    print_note(f"{path}: {summary}{left_out}")
+    if first.proposed_lines:
+        print_note(f"{path}: read with this mapping, which you can save for --mapping:")
+        for line in first.proposed_lines:
+            print_note(f"  {line}")
+    checks = (check for statement in statements for check in statement.list_skipped_checks())
+    if skipped_checks := ", ".join(dict.fromkeys(checks)):
+        print_note(f"{path}: not checked: {skipped_checks}")
 
 
 def _build_import_note(statements: Sequence[ParsedStatement], new_lines: Sequence[StoredLine]) -> str:
