@@ -68,11 +68,9 @@ class BrokerSink[Log](Sink):
             self._published_digests = self._scan_published(batch) if self.may_be_ahead_of_cursor else set()
         messages = [(event, self.source.encode(event)) for event in batch]
         published_digests = self._published_digests
-        return (
-            [message for message in messages if _hash_message(message[1]) not in published_digests]
-            if published_digests
-            else messages
-        )
+        if not published_digests:
+            return messages
+        return [message for message in messages if _hash_message(message[1]) not in published_digests]
 
     def _scan_published(self, batch: EventBatch) -> set[bytes]:
         """Read the broker's latest messages, and return the hashes of those whose events the engine will redeliver.

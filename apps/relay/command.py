@@ -158,17 +158,9 @@ def postgres(
         return list(server.call(server.admin.ReadDays, ReadDaysRequest()).days.closed)
 
     with stop_on_sigterm(), server.build_client(verifies_cluster=False) as client:
-        _run_relay(
-            server,
-            client,
-            PostgresSink(url, schema, client, read_closed_days),
-            name_relay("postgres", schema, redact_address(url)),
-            0,
-            once=once,
-            refusals=refusals,
-            owners=owners,
-            rebind=rebind,
-        )
+        sink = PostgresSink(url, schema, client, read_closed_days)
+        name = name_relay("postgres", schema, redact_address(url))
+        _run_relay(server, client, sink, name, 0, once=once, refusals=refusals, owners=owners, rebind=rebind)
 
 
 @relay.command()
@@ -213,24 +205,18 @@ def compare(server: Server, url: str, schema: str, owners: tuple[str, ...], sinc
         for mismatch in comparison.rows.mismatches
     ]
     if as_json:
-        account_counts = {
+        summary = {
             "accounts": comparison.accounts,
             "different": len(comparison.differences),
             "moving": len(comparison.changing_accounts),
-        }
-        row_counts = {"transfers": comparison.rows.transfers, "different_rows": comparison.rows.mismatch_count}
-        difference_fields = {
+            "moving_accounts": [id_text(account) for account in comparison.changing_accounts],
+            "transfers": comparison.rows.transfers,
+            "different_rows": comparison.rows.mismatch_count,
+            "as_of": format_timestamp(comparison.as_of),
             "differences": _differences_to_json("account", rows),
             "row_differences": _differences_to_json("of", row_differences),
         }
-        moving_accounts = [id_text(account) for account in comparison.changing_accounts]
-        summary = {
-            **account_counts,
-            "moving_accounts": moving_accounts,
-            **row_counts,
-            "as_of": format_timestamp(comparison.as_of),
-        }
-        print_json({**summary, **difference_fields})
+        print_json(summary)
     elif rows or row_differences or comparison.changing_accounts:
         changing_rows = [
             (id_text(account), "account", "not compared", "changed during every attempt")
@@ -243,11 +229,8 @@ def compare(server: Server, url: str, schema: str, owners: tuple[str, ...], sinc
             (comparison.rows.mismatch_count, "rows of transfers and entries"),
         ]
         message = " and ".join(f"{count} {label}" for count, label in counts if count) + " differ"
-        message += (
-            f", and {len(comparison.changing_accounts)} accounts could not be compared"
-            if comparison.changing_accounts
-            else ""
-        )
+        if comparison.changing_accounts:
+            message += f", and {len(comparison.changing_accounts)} accounts could not be compared"
         raise EngineStopped(ExitCode.CHECK_FAILED, f"{message}: drop schema {schema} so that the relay rebuilds it")
     if comparison.changing_accounts:
         message = (
@@ -491,17 +474,9 @@ def parquet(
     from apps.relay.parquet import ParquetSink
 
     with stop_on_sigterm(), server.build_client(verifies_cluster=False) as client:
-        _run_relay(
-            server,
-            client,
-            ParquetSink(files, every * 60, ids, client),
-            name_relay("parquet", files.resolve().name, files.resolve()),
-            0,
-            once=once,
-            refusals=refusals,
-            owners=owners,
-            rebind=rebind,
-        )
+        sink = ParquetSink(files, every * 60, ids, client)
+        name = name_relay("parquet", files.resolve().name, files.resolve())
+        _run_relay(server, client, sink, name, 0, once=once, refusals=refusals, owners=owners, rebind=rebind)
 
 
 @relay.command()
@@ -692,15 +667,9 @@ def _resolve_event_filter(
 def _run_relay(
     server: Server, client: Client, sink: Sink, name: str, begin: Begin, *, once: bool, **event_filter: Unpack[Wanted]
 ) -> None:
-    relay = Relay(
-        client,
-        partial(_fetch_cluster_id, server, sink, event_filter.get("subscription"), begin is not None),
-        sink,
-        None if begin == NOW else begin,
-        print_relay_status,
-        **event_filter,
-    )
     subscription = event_filter.get("subscription")
+    fetch_cluster_id = partial(_fetch_cluster_id, server, sink, subscription, begin is not None)
+    relay = Relay(client, fetch_cluster_id, sink, None if begin == NOW else begin, print_relay_status, **event_filter)
     ledgers = cast(Iterable[int], event_filter.get("ledgers", ()))  # `build_event_filter` has resolved the codes.
     with RelayReporter(server, relay, subscription or name, ledgers, copies_cursor=not subscription, once=once):
         relay.run(once=once, timeout_s=server.deadline_s)

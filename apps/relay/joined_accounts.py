@@ -12,6 +12,7 @@ Step 2 can be repeated after a crash, because it skips stored transfers, and rep
 
 from collections.abc import Iterator, Sequence
 from contextlib import closing
+from itertools import batched
 from typing import Any, Final
 
 import psycopg
@@ -37,8 +38,7 @@ _SELECT_STORED_SQL: Final = """
 def read_history(client: Client, accounts: Sequence[bytes], cursor: str, *, refusals: bool) -> Iterator[list[Event]]:
     """Yield the events of some accounts before a cursor, in batches. Raises `Fault` or `SinkUnavailable`."""
     end = {group: place.position for group, place in places_of(cursor).items()}
-    for start in range(0, len(accounts), FILTER_ACCOUNTS_MAX):
-        part = accounts[start : start + FILTER_ACCOUNTS_MAX]
+    for part in batched(accounts, FILTER_ACCOUNTS_MAX, strict=False):
         with closing(client.event_batches(0, accounts=part, refusals=refusals, wait_s=READ_TIMEOUT_S)) as batches:
             try:
                 for batch in read_batches_until(batches, end, READ_TIMEOUT_S, "an account's history is incomplete"):

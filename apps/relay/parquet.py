@@ -216,10 +216,10 @@ class ParquetSink(Sink):
             if not exists(state_path) and any(any(self._folder.glob(f"{table}/**/*.parquet")) for table in TABLES):
                 message = f"{self._folder} has Parquet files but no saved cursor, so every event would be written again"
                 raise SinkUnavailable(f"{message}: restore {STATE_FILE_NAME}, or use a new folder")
-            self._state = (
-                msgspec.json.decode(state_path.read_bytes(), type=ParquetState)
-                if exists(state_path)
-                else ParquetState(
+            if exists(state_path):
+                self._state = msgspec.json.decode(state_path.read_bytes(), type=ParquetState)
+            else:
+                self._state = ParquetState(
                     ids=self._id_format or ID_FORMATS[0],
                     names_group_number=True,
                     has_names=has_client,
@@ -229,7 +229,6 @@ class ParquetSink(Sink):
                     has_payment_ids=True,
                     has_owners=has_client,
                 )
-            )
             if self._id_format not in (None, self._state.ids):
                 message = (
                     f"{self._folder} stores ids as {self._state.ids}, and all of its files must use the same format"
@@ -259,8 +258,8 @@ class ParquetSink(Sink):
         """Buffer the batch, and write files if the buffer is full or old enough."""
         for key, rows in _partition_rows(batch).items():
             self._unpacked_rows.setdefault(key, []).extend(rows)
-            self._row_count = self._row_count + len(rows)
-            self._unpacked_row_count = self._unpacked_row_count + len(rows)
+            self._row_count += len(rows)
+            self._unpacked_row_count += len(rows)
         if self._unpacked_row_count >= UNPACKED_ROWS_MAX:
             self._pack_rows()
         self._cursor = batch.cursor
@@ -362,12 +361,9 @@ def _build_arrow_table(table: ParquetTable, rows: list[tuple[Any, ...]], state: 
         if arrow_type == pa.uuid() and state.ids != ID_FORMATS[0]:
             arrays[name] = pa.array([None if id is None else str(id) for id in values], pa.string())
         elif arrow_type == AMOUNT_TYPE:
-            is_too_large = [amount is not None and amount > AMOUNT_MAX for amount in values]
-            arrays[name] = pa.array(
-                [None if too_large else amount for amount, too_large in zip(values, is_too_large, strict=True)],
-                arrow_type,
-            )
-            texts = [str(amount) if too_large else None for amount, too_large in zip(values, is_too_large, strict=True)]
+            amounts = [None if amount is None or amount > AMOUNT_MAX else amount for amount in values]
+            arrays[name] = pa.array(amounts, arrow_type)
+            texts = [None if amount is None or amount <= AMOUNT_MAX else str(amount) for amount in values]
             arrays[name + TEXT_COLUMN_SUFFIX] = pa.array(texts, pa.string())
         else:
             arrays[name] = pa.array(values, arrow_type)

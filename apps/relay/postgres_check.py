@@ -11,7 +11,7 @@ import json
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
-from itertools import islice
+from itertools import batched
 from time import monotonic
 from typing import Any, Final, NamedTuple
 
@@ -187,14 +187,12 @@ def compare_rows(
             events = [event for event in relayed_events if event.kind is not EventKind.CREATE_ACCOUNT]
             creation_events = [event for event in relayed_events if event.kind is EventKind.CREATE_ACCOUNT]
             transfers = [event for event in events if event.kind is not EventKind.EXPIRE]
-            for mismatch in (
-                *_find_transfer_mismatches(connection, events, pending_redactions),
-                *_find_creation_mismatches(connection, creation_events),
-            ):
-                mismatch_count += 1
-                reported_mismatches += [mismatch] if len(reported_mismatches) < REPORTED_MISMATCHES_MAX else []
-            transfer_count = transfer_count + len(transfers)
-            expired_count = expired_count + len(events) - len(transfers)
+            batch_mismatches = list(_find_transfer_mismatches(connection, events, pending_redactions))
+            batch_mismatches += _find_creation_mismatches(connection, creation_events)
+            mismatch_count += len(batch_mismatches)
+            reported_mismatches += batch_mismatches[: REPORTED_MISMATCHES_MAX - len(reported_mismatches)]
+            transfer_count += len(transfers)
+            expired_count += len(events) - len(transfers)
     (counts,) = connection.execute(COUNT_TRANSFERS_SQL, [to_datetime(since_ns or 1)] * 2).fetchall()
     for label, count, expected_count in zip(
         ("transfers", "expired reservations"), counts, (transfer_count, expired_count), strict=True
@@ -262,11 +260,7 @@ def _find_transfer_mismatches(
             yield RowMismatch(event.id, "transfer", MISSING, PRESENT)
         elif row[: len(expected_row)] != expected_row:
             names = COMPARED_COLUMNS if len(expected_row) > 1 else ("expired_at",)
-            index = next(
-                index
-                for index, (copied_value, event_value) in enumerate(zip(row, expected_row, strict=False))
-                if copied_value != event_value
-            )
+            index = next(index for index, value in enumerate(expected_row) if row[index] != value)
             yield RowMismatch(event.id, names[index].replace("_", " "), str(row[index]), str(expected_row[index]))
 
 
@@ -468,7 +462,7 @@ class _CopyComparison:
         accounts = self._client.find_accounts(with_kept=True, owners=self._owners)
         suspects = dict[bytes, ComparedAccount | None]()
         copied_count = 0
-        while page := list(islice(accounts, PAGE_ACCOUNTS)):
+        for page in batched(accounts, PAGE_ACCOUNTS, strict=False):
             rows = load_accounts(self._connection, (state.id for state in page))
             self._account_count, copied_count = self._account_count + len(page), copied_count + len(rows)
             engine_accounts = {bytes(state.id): _summarize_engine_account(state) for state in page}
@@ -489,12 +483,8 @@ class _CopyComparison:
         (count,) = self._connection.execute(f"SELECT count(*) FROM {accounts_sql}").fetchone() or (0,)
         if count > copied_count:
             ids = (IdBytes(id.bytes) for (id,) in self._connection.execute(f"SELECT id FROM {accounts_sql}"))
-            while id_page := list(islice(ids, PAGE_ACCOUNTS)):
-                suspects |= {
-                    account: engine
-                    for account, engine in self._fetch_engine_accounts(id_page).items()
-                    if engine is None
-                }
+            for id_page in batched(ids, PAGE_ACCOUNTS, strict=False):
+                suspects |= {id: None for id, engine in self._fetch_engine_accounts(id_page).items() if engine is None}
         return suspects
 
     def _fetch_end_positions(self, timeout_s: float) -> dict[int, int]:
@@ -533,13 +523,10 @@ class _CopyComparison:
 
     def _fetch_engine_accounts(self, ids: Iterable[bytes]) -> dict[bytes, ComparedAccount | None]:
         """Fetch the current state of accounts from the engine, with None for an unknown account."""
-        remaining_ids, summaries = iter(ids), dict[bytes, ComparedAccount | None]()
-        while page := list(islice(remaining_ids, PAGE_ACCOUNTS)):
-            states = self._client.accounts(page)
-            summaries |= {
-                id: None if state is None else _summarize_engine_account(state)
-                for id, state in zip(page, states, strict=True)
-            }
+        summaries = dict[bytes, ComparedAccount | None]()
+        for page in batched(ids, PAGE_ACCOUNTS, strict=False):
+            for id, state in zip(page, self._client.accounts(page), strict=True):
+                summaries[id] = None if state is None else _summarize_engine_account(state)
         return summaries
 
     def _get_copied_account(self, account: bytes) -> ComparedAccount | None:

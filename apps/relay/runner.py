@@ -430,7 +430,7 @@ class EventMerger:
         """Buffer a batch of events, and return whether the caller should now call `take`."""
         self._buffered += batch
         self._last_batch = batch
-        self._batch_count = self._batch_count + 1
+        self._batch_count += 1
         self._is_caught_up = len(batch) < FULL_BATCH_EVENTS
         return self._is_caught_up or self._batch_count >= MERGED_BATCHES_MAX
 

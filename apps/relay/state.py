@@ -103,12 +103,7 @@ class RelayStateFile:
         database = self._require_open()
         with _translate_sqlite_errors(self._path):
             database.create_function("rewrite", 1, rewrite)
-            database.execute("PRAGMA secure_delete = ON")
-            with database:
-                statement = "UPDATE dead SET body = rewrite(body) WHERE instr(body, ?)"
-                changed_count = database.execute(statement, [id.encode()]).rowcount
-            if changed_count:
-                database.execute("PRAGMA wal_checkpoint(TRUNCATE)")
+            _update_securely(database, "UPDATE dead SET body = rewrite(body) WHERE instr(body, ?)", id.encode())
 
     def count_dead_letters(self) -> int:
         """Return the number of dead letters. Any thread may call this. Raises `EngineStopped`."""
@@ -178,11 +173,14 @@ def read_binding(database: sqlite3.Connection) -> str:
 def _redact_reasons(database: sqlite3.Connection) -> None:
     """Overwrite the secrets in the webhook URLs that the stored reasons of refused events may contain."""
     database.create_function("redact_urls", 1, redact_urls)
+    _update_securely(database, "UPDATE dead SET why = redact_urls(why) WHERE why != redact_urls(why)")
+
+
+def _update_securely(database: sqlite3.Connection, statement: str, *parameters: bytes) -> None:
+    """Run an update, and overwrite the old values on disk."""
     database.execute("PRAGMA secure_delete = ON")
     with database:
-        changed_count = database.execute(
-            "UPDATE dead SET why = redact_urls(why) WHERE why != redact_urls(why)"
-        ).rowcount
+        changed_count = database.execute(statement, parameters).rowcount
     if changed_count:
         database.execute("PRAGMA wal_checkpoint(TRUNCATE)")
 
@@ -199,11 +197,7 @@ def open_dead_letters(path: Path) -> Iterator[sqlite3.Connection]:
         with closing(connect(path)) as database:
             yield database
     except sqlite3.Error as error:
-        raise EngineStopped(
-            ExitCode.FAILED,
-            f"the relay's state file {path} cannot be used: {error}; check that --state names a relay's state file on "
-            "a writable disk with free space",
-        ) from error
+        raise EngineStopped(ExitCode.FAILED, _describe_sqlite_error(path, error)) from error
 
 
 def read_dead_letters(database: sqlite3.Connection) -> Iterator[DeadLetter]:
@@ -225,7 +219,9 @@ def _translate_sqlite_errors(path: Path) -> Iterator[None]:
     try:
         yield
     except sqlite3.Error as error:
-        raise SinkUnavailable(
-            f"the relay's state file {path} cannot be used: {error}; check that --state names a relay's state file on "
-            "a writable disk with free space"
-        ) from error
+        raise SinkUnavailable(_describe_sqlite_error(path, error)) from error
+
+
+def _describe_sqlite_error(path: Path, error: sqlite3.Error) -> str:
+    advice = "check that --state names a relay's state file on a writable disk with free space"
+    return f"the relay's state file {path} cannot be used: {error}; {advice}"
