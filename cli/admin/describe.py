@@ -191,14 +191,9 @@ def _format_replica_row(group: GroupDescription, replica: ReplicaDescription, ha
     else:
         role, values = _format_role(replica), {name: str(getattr(replica, name)) for name in REPLICA_STATUS_FIELDS}
         values["lag_records"] = values["lag_records"] if has_leader else ""
-    shown_fields = ("term", "last_log_index", "commit_index", "durable_index", "applied_index", "lag_records")
-    return [
-        *identity,
-        role,
-        *(values[name] for name in shown_fields),
-        values["read_model_lag"],
-        replica.metrics_address,
-    ]
+    indexes = ("last_log_index", "commit_index", "durable_index", "applied_index")
+    cells = (values[name] for name in ("term", *indexes, "lag_records", "read_model_lag"))
+    return [*identity, role, *cells, replica.metrics_address]
 
 
 def _cluster_to_json(description: DescribeClusterResponse, cluster: ClusterReader) -> dict[str, object]:

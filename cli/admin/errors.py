@@ -42,13 +42,9 @@ def errors(what: str, as_json: bool) -> None:
 
 
 def _build_enum_rows(members: type[IntEnum]) -> list[ErrorTableRow]:
-    meanings = read_member_docstrings(members)
+    meanings = _get_member_meanings(members)
     return [
-        {
-            "number": int(member),
-            "name": member.name,
-            "meaning": meanings.get(member.name, _name_to_sentence(member.name)),
-        }
+        {"number": int(member), "name": member.name, "meaning": meanings[member.name]}
         for member in members
         if member.name != "UNSPECIFIED"
     ]

@@ -154,21 +154,15 @@ def list_groups(cluster: ClusterReader, as_json: bool) -> None:
     account counts only in its home group, and system accounts do not count.
     """
     descriptions, unavailable = cluster.description.groups, {group.group for group in cluster.undescribed_groups}
-    counts = [None if group.group in unavailable else group.accounts for group in descriptions]
+    columns = ("group", "accounts", "slots")
+    rows = [
+        (group.group, None if group.group in unavailable else group.accounts, _count_slots(group))
+        for group in descriptions
+    ]
     if as_json:
-        with_counts = zip(descriptions, counts, strict=True)
-        print_json(
-            [
-                {"group": group.group, "accounts": accounts, "slots": _count_slots(group)}
-                for group, accounts in with_counts
-            ]
-        )
+        print_json([dict(zip(columns, row, strict=True)) for row in rows])
     else:
-        rows = [
-            (str(group.group), "" if accounts is None else str(accounts), str(_count_slots(group)))
-            for group, accounts in zip(descriptions, counts, strict=True)
-        ]
-        print_table(["group", "accounts", "slots"], rows, numbers=["group", "accounts", "slots"])
+        print_table(columns, [["" if cell is None else str(cell) for cell in row] for row in rows], numbers=columns)
         for line in _describe_copies(descriptions):
             print_line(line)
     require_complete(cluster.undescribed_groups)
@@ -435,10 +429,8 @@ def _build_group_lookup(server: Server, change: tuple[int, int, Fraction] | None
     compile_with_progress()
     from engine.core.placement import compute_account_slot
 
-    settings = {
-        setting.name: setting.value
-        for setting in server.call(server.admin.ReadSettings, ReadSettingsRequest()).settings
-    }
+    response = server.call(server.admin.ReadSettings, ReadSettingsRequest())
+    settings = {setting.name: setting.value for setting in response.settings}
     seed, placement_hash = int(settings["hash_seed"]), int(settings["placement_hash"])
     cluster = server.call(server.admin.DescribeCluster, DescribeClusterRequest())
     slot_ranges = [
@@ -481,14 +473,12 @@ def _choose_source_group(config: ClusterConfig, cluster: ClusterReader, requeste
             "`groups list` shows its slots"
         )
         raise EngineStopped(ExitCode.REFUSED, message)
-    if requested_group is not None and requested_group not in descriptions_by_group:
+    if requested_group is None:
+        return max(descriptions_by_group.values(), key=lambda group: group.accounts).group
+    if requested_group not in descriptions_by_group:
         group_list = ", ".join(map(str, descriptions_by_group))
         raise EngineStopped(ExitCode.USAGE, f"the cluster has no group {requested_group}; it has {group_list}")
-    return (
-        max(descriptions_by_group.values(), key=lambda group: group.accounts).group
-        if requested_group is None
-        else requested_group
-    )
+    return requested_group
 
 
 def _count_slots(group: GroupDescription) -> int:

@@ -52,11 +52,8 @@ def hot(cluster: ClusterReader, limit: int, as_json: bool) -> None:
     if as_json:
         print_json([*map(_group_to_json, groups), *map(_unreachable_group_to_json, cluster.missing)])
     else:
-        print_table(
-            COLUMNS,
-            [_format_hot_account_row(group, account) for group in groups for account in group.accounts],
-            numbers=COLUMNS[2:-1],
-        )
+        rows = [_format_hot_account_row(group, account) for group in groups for account in group.accounts]
+        print_table(COLUMNS, rows, numbers=COLUMNS[2:-1])
         for group in groups:
             print_line(_format_group_summary(group))
         for unreachable in cluster.missing:

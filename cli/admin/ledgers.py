@@ -39,10 +39,6 @@ def ledgers(server: Server, as_json: bool) -> None:
 
     Without a subcommand, lists each ledger's number, code and scale.
     """
-    _print_ledgers(server, as_json)
-
-
-def _print_ledgers(server: Server, as_json: bool) -> None:
     all_ledgers = sorted(server.ledgers.values())
     if as_json:
         print_json([{"ledger": ledger.number, "code": ledger.code, "scale": ledger.scale} for ledger in all_ledgers])
@@ -83,10 +79,8 @@ def add(cluster: ClusterReader, ledger: tuple[str, ...], number: int | None, by:
         require_in_use(response)
         if not as_json:
             print_line(_describe_ledger(response.ledger))
-            print_line(
-                "for cluster.yml: "
-                f"{format_ledger_entry(Ledger(response.ledger.ledger, new_ledger.code, new_ledger.scale))}"
-            )
+            entry = format_ledger_entry(Ledger(response.ledger.ledger, new_ledger.code, new_ledger.scale))
+            print_line(f"for cluster.yml: {entry}")
 
 
 @ledgers.command()
@@ -103,13 +97,7 @@ def rename(cluster: ClusterReader, ledger: str, code: str, by: str, proposing: P
     ledger by number. Running clients and gateways may use the former code for 10 more seconds, so wait that long before
     you give it to another ledger. If every administrator needs approval, this command needs --propose.
     """
-    all_ledgers = cluster.description.ledgers
-    ledger_number = next(
-        (candidate.ledger for candidate in all_ledgers if ledger in (candidate.code, str(candidate.ledger))), None
-    )
-    if ledger_number is None:
-        codes = ", ".join(candidate.code for candidate in all_ledgers)
-        raise EngineStopped(ExitCode.USAGE, f"the cluster has no ledger {ledger}; it has {codes}")
+    ledger_number = resolve_ledger_number(cluster, ledger)
     request = RenameLedgerRequest(ledger=ledger_number, code=code, changed_by=by)
     if proposing is not None:
         proposing.submit(cluster, rename=request, as_json=as_json)
@@ -123,6 +111,15 @@ def rename(cluster: ClusterReader, ledger: str, code: str, by: str, proposing: P
         )
     if not as_json:
         print_line(_describe_ledger(response.ledger))
+
+
+def resolve_ledger_number(cluster: ClusterReader, ledger: str) -> int:
+    """Return the number of the ledger with this code or number. Raises `EngineStopped` if there is none."""
+    for candidate in cluster.description.ledgers:
+        if ledger in (candidate.code, str(candidate.ledger)):
+            return candidate.ledger
+    codes = ", ".join(candidate.code for candidate in cluster.description.ledgers)
+    raise EngineStopped(ExitCode.USAGE, f"the cluster has no ledger {ledger}; it has {codes}")
 
 
 def _describe_ledger(ledger: LedgerMessage) -> str:

@@ -13,7 +13,6 @@ from click.core import ParameterSource
 
 from engine.config import ClusterConfig, group_config, load_config, replica_config, split_address
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.formatting import escape_for_terminal
 from engine.host.paths import exists, is_dir, is_file
 from engine.rpc.sockets import open_blocking_channel
 from engine.storage.files import folder_contents
@@ -21,7 +20,7 @@ from operations.common.cluster_file import FILE_NAME
 from operations.common.cluster_reader import groups_without_majority
 from operations.common.connection import Server, format_unreachable_group
 from operations.common.credentials import load_operator_credentials
-from operations.common.output import print_line
+from operations.common.output import print_line, print_note
 from operations.local_cluster.up_state import LOGS_FOLDER, find_supervisor_pid
 from operations.options.common import folder_option, process_config_option, with_server
 from postingengine.v1.admin_service_pb2 import (
@@ -101,7 +100,7 @@ class ProgressWaiter:
             return False
         if waits_for not in {"", self._last_printed} and now_s >= self._next_print_s:
             self._last_printed, self._next_print_s = waits_for, now_s + PROGRESS_INTERVAL_S
-            click.echo(escape_for_terminal(f"Group {self._group} waits for {waits_for}."), err=True)
+            print_note(f"Group {self._group} waits for {waits_for}.")
         time.sleep(POLL_INTERVAL_S)
         return True
 
@@ -161,11 +160,9 @@ def transfer_leadership(server: Server, replica: str, group: int, *, is_starting
             leader_status = (
                 f"replica {response.leader} is still the leader" if response.leader else "no leader is known"
             )
-            reason = (
-                f"the group waits for {response.waits_for}"
-                if response.waits_for
-                else "check the replicas with `posting-engine describe`"
-            )
+            reason = "check the replicas with `posting-engine describe`"
+            if response.waits_for:
+                reason = f"the group waits for {response.waits_for}"
             message = f"replica {replica} of group {group} did not take over, and {leader_status}: {reason}"
             raise EngineStopped(ExitCode.REFUSED, message)
 

@@ -226,6 +226,17 @@ def render_overview(overview: ClusterOverview) -> RenderableType:
     """Render the overview for a terminal."""
     header = Text.assemble(("posting-engine", "bold"), f"  cluster {overview.cluster_id[:8]}  {overview.time}")
     warnings = [Text(escape_for_terminal(sentence), style="bold red") for sentence in overview.silent]
+    hot_rows = [tuple(map(str, msgspec.structs.astuple(account))) for account in overview.hot]
+    transaction_rows = [
+        (
+            transaction.id,
+            _format_groups(transaction.open_in),
+            _format_groups(transaction.waits_for),
+            str(transaction.age_s),
+        )
+        for transaction in overview.on_its_way
+    ]
+    hold_rows = [(hold.id, f"{hold.left} {hold.ledger}", str(hold.age_s)) for hold in overview.holds]
     return RichGroup(
         header,
         *(warnings or [Text("Everything answers.", style="green")]),
@@ -237,36 +248,9 @@ def render_overview(overview: ClusterOverview) -> RenderableType:
             ("group", "transfers/s", "accounts", "holds", "replica", "role", "behind", "sync ms", ""),
             [_format_replica_row(overview, replica) for replica in overview.replicas],
         ),
-        *_render_list(
-            "hot accounts",
-            ("group", "account", "share %", "transfers/s"),
-            [
-                (str(account.group), account.account, str(account.share_percent), str(account.transfers_per_s))
-                for account in overview.hot
-            ],
-        ),
-        *_render_list(
-            "on their way between groups",
-            ("id", "open in", "waits for", "age s"),
-            [
-                (
-                    transaction.id,
-                    _format_groups(transaction.open_in),
-                    _format_groups(transaction.waits_for),
-                    str(transaction.age_s),
-                )
-                for transaction in overview.on_its_way
-            ],
-        ),
-        *_render_list(
-            "reservations, oldest first",
-            ("id", "left", "age s"),
-            [
-                (reservation.id, f"{reservation.left} {reservation.ledger}", str(reservation.age_s))
-                for reservation in overview.holds
-            ],
-            more_follow=overview.more_open,
-        ),
+        *_render_list("hot accounts", ("group", "account", "share %", "transfers/s"), hot_rows),
+        *_render_list("on their way between groups", ("id", "open in", "waits for", "age s"), transaction_rows),
+        *_render_list("reservations, oldest first", ("id", "left", "age s"), hold_rows, more_follow=overview.more_open),
     )
 
 
@@ -286,19 +270,12 @@ def _format_replica_row(overview: ClusterOverview, replica: ReplicaOverview) -> 
     """Format a replica's table row. Values of the entire group appear only in the row of its first replica."""
     group = next(candidate for candidate in overview.groups if candidate.group == replica.group)
     is_first = next(candidate for candidate in overview.replicas if candidate.group == replica.group) is replica
-    counts = ("" if count is None else str(count) for count in (group.accounts, group.open_reservations))
-    group_cells = (str(replica.group), _format_number(group.transfers_per_s), *(count or UNKNOWN for count in counts))
+    counts = (UNKNOWN if count is None else str(count) for count in (group.accounts, group.open_reservations))
+    group_cells = (str(replica.group), _format_number(group.transfers_per_s), *counts) if is_first else ("",) * 4
     age = UNKNOWN if replica.heard_s is None else format_age(int(replica.heard_s * 1000))
     lag = UNKNOWN if replica.behind is None else str(replica.behind)
     state = f"silent: {age}" if replica.silent else ""
-    return (
-        *(group_cells if is_first else [""] * 4),
-        replica.replica,
-        replica.role,
-        lag,
-        _format_number(replica.sync_ms, 1),
-        state,
-    )
+    return (*group_cells, replica.replica, replica.role, lag, _format_number(replica.sync_ms, 1), state)
 
 
 def _render_list(
@@ -381,11 +358,8 @@ def top(target: ClusterTarget, once: bool, every: float, as_json: bool) -> None:
                     overview = _take_sample(watch, history)
                     live.update(render_overview(overview), refresh=True)
     if overview.silent:
-        message_subject = (
-            "a part of the cluster is"
-            if len(overview.silent) == 1
-            else f"{len(overview.silent)} parts of the cluster are"
-        )
+        count = len(overview.silent)
+        message_subject = "a part of the cluster is" if count == 1 else f"{count} parts of the cluster are"
         raise EngineStopped(ExitCode.INCOMPLETE, f"{message_subject} unresponsive, so the output is incomplete")
 
 

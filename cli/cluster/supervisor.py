@@ -20,7 +20,7 @@ import os
 import signal
 import socket
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from types import MappingProxyType
 from typing import Final, NamedTuple
@@ -29,7 +29,7 @@ from weakref import WeakKeyDictionary
 import grpc
 import msgspec
 
-from cli.cluster.children import ProcessLauncher, RepairWaiter, SupervisedProcess
+from cli.cluster.children import SupervisedProcess
 from cli.cluster.fork_server.client import ForkServers
 from cli.cluster.preflight import (
     find_cold_history_problems,
@@ -44,6 +44,7 @@ from engine.config import (
     ClusterConfig,
     GroupConfig,
     ReplicaConfig,
+    RouterConfig,
     SecurityConfig,
     load_config,
     metrics_address,
@@ -297,12 +298,33 @@ class Supervisor:
 
     def _build_children(self, config: ClusterConfig) -> tuple[list[SupervisedProcess], list[SupervisedProcess]]:
         """Build the nodes and routers of a configuration without starting them."""
-        get_launcher = self._fork_servers.get_launcher
-        nodes = list(_build_nodes(config, self._config_path, self._logs, get_launcher, self._wait_for_repair))
-        routers = list(_build_routers(config, self._config_path, self._logs, get_launcher))
+        nodes = [self._build_node(group.group, replica) for group in config.groups for replica in group.replicas]
+        routers = [self._build_router(number, router) for number, router in enumerate(config.routers)]
         self._tls_steps.update(dict.fromkeys((*nodes, *routers), get_tls_step(config)))
         self._router_addresses |= list_router_addresses(config)
         return nodes, routers
+
+    def _build_node(self, group: int, replica: ReplicaConfig) -> SupervisedProcess:
+        name = _node_name(group, replica)
+        return SupervisedProcess(
+            name,
+            ["node", "--config", str(self._config_path), "--group", str(group), "--replica", replica.id],
+            group=group,
+            address=replica.grpc,
+            log=self._logs / f"{name}.log",
+            metrics=metrics_address(replica),
+            launch=self._fork_servers.get_launcher(name),
+            wait_for_repair=self._wait_for_repair,
+        )
+
+    def _build_router(self, number: int, router: RouterConfig) -> SupervisedProcess:
+        name = f"router-{number}"
+        command = ["router", "--config", str(self._config_path), "--number", str(number)]
+        log, metrics = self._logs / f"{name}.log", metrics_address(router)
+        launch = self._fork_servers.get_launcher(name)
+        return SupervisedProcess(
+            name, command, group=None, address=router.grpc, log=log, metrics=metrics, launch=launch
+        )
 
     @property
     def children(self) -> list[SupervisedProcess]:
@@ -329,27 +351,20 @@ class Supervisor:
             await asyncio.wait({serving_task, stop_task}, timeout=READY_S_MAX, return_when=asyncio.FIRST_COMPLETED)
             is_ready = serving_task.done()
             loading_names = ", ".join(child.name for child in self.unavailable_children if _is_still_loading(child))
-            if (
-                is_ready
-                or self._stop_requested.is_set()
-                or self._has_quorum
-                or not loading_names
-                or time.monotonic() > deadline_s
-            ):
+            is_decided = is_ready or self._stop_requested.is_set() or self._has_quorum
+            if is_decided or not loading_names or time.monotonic() > deadline_s:
                 break
             self._announce(f"still starting, as a large store takes minutes: {loading_names}")
         serving_task.cancel()
         stop_task.cancel()
-        if not is_ready and not self._stop_requested.is_set() and self._has_quorum:
+        if self._stop_requested.is_set():
+            return False
+        if is_ready or self._has_quorum:
             return True
-        if not is_ready and not self._stop_requested.is_set():
-            down_names = ", ".join(child.name for child in self.children if child.gave_up is not None)
-            detail = f" ({down_names} stayed down, and a group needs a majority of its replicas)" if down_names else ""
-            message = (
-                f"some processes are still not ready after {READY_S_MAX} s{detail}: see {self.children[0].log.parent}"
-            )
-            raise EngineStopped(ExitCode.UNREACHABLE, message)
-        return is_ready and not self._stop_requested.is_set()
+        down_names = ", ".join(child.name for child in self.children if child.gave_up is not None)
+        detail = f" ({down_names} stayed down, and a group needs a majority of its replicas)" if down_names else ""
+        message = f"some processes are still not ready after {READY_S_MAX} s{detail}: see {self.children[0].log.parent}"
+        raise EngineStopped(ExitCode.UNREACHABLE, message)
 
     @property
     def unavailable_children(self) -> list[SupervisedProcess]:
@@ -375,9 +390,8 @@ class Supervisor:
             not self.routers or count_serving(self.routers) > 0
         )
 
-    async def _wait_for_all(self) -> bool:
+    async def _wait_for_all(self) -> None:
         await asyncio.gather(*(self._wait_for_start(child, START_S_MAX) for child in self.children))
-        return True
 
     async def _wait_for_start(self, child: SupervisedProcess, timeout_s: float | None = None) -> None:
         """Wait until a process serves, fails fatally or times out.
@@ -478,11 +492,11 @@ class Supervisor:
         """Raise `EngineStopped` if the cluster could not keep serving with this configuration."""
         unchanged_groups = len(self.config.groups) if only_adds_groups(self.config, config) else 0
         running_cluster = self._snapshot_processes()
-        obstacle = next(find_start_problems(config), "")
-        obstacle = obstacle or next(
-            find_restart_problems(config, running_cluster, config.groups[unchanged_groups:]), ""
+        obstacle = (
+            next(find_start_problems(config), "")
+            or next(find_restart_problems(config, running_cluster, config.groups[unchanged_groups:]), "")
+            or next(find_cold_history_problems(self.config, config), "")
         )
-        obstacle = obstacle or next(find_cold_history_problems(self.config, config), "")
         omits_nodes = not {node.name for node in self.nodes} <= _map_replicas_by_name(config).keys()
         if not obstacle and omits_nodes and running_cluster.processes:
             with contextlib.suppress(EngineStopped):  # The new file may be the fix for nodes that do not respond.
@@ -527,6 +541,7 @@ class Supervisor:
         nodes, routers = self._build_children(config)
         self.config, self._replicas = config, self._replicas | _map_replicas_by_name(config)
         running_by_name = {child.name: child for child in self.children}
+        node_names = {node.name for node in nodes}
         new_children = [child for child in (*routers, *nodes) if child.name not in running_by_name]
         # Routers go first, because starting new nodes would take CPU time from waiting callers.
         for supervised_children, configured_children in ((self.routers, routers), (self.nodes, nodes)):
@@ -539,14 +554,8 @@ class Supervisor:
             ]
             while to_restart:
                 child = await self._choose_next_restart(to_restart, running_by_name)
-                retained_nodes = [
-                    node
-                    for node in self.nodes
-                    if node not in new_children and any(node.name == configured_node.name for configured_node in nodes)
-                ]
-                if (
-                    down_replica := await self._find_blocking_replica(running_by_name[child.name], retained_nodes)
-                ) is not None:
+                retained_nodes = [node for node in self.nodes if node not in new_children and node.name in node_names]
+                if down_replica := await self._find_blocking_replica(running_by_name[child.name], retained_nodes):
                     return down_replica
                 await self._begin_restart(child)
                 to_restart.remove(child)
@@ -742,11 +751,7 @@ class Supervisor:
         )
 
     def _handle_crash(self, child: SupervisedProcess, status: int) -> None:
-        exit_text = (
-            f"was killed by {signal.Signals(-status).name}"
-            if status < 0
-            else f"ended with {_format_exit_status(status)}"
-        )
+        exit_text = _describe_exit(status)
         detail = f": {child.read_last_log_line()}" if status > 0 and child.read_last_log_line() else ""
         if (
             child.gave_up is None
@@ -758,15 +763,13 @@ class Supervisor:
         if child.gave_up is None:
             self._announce(f"{child.name} {exit_text}{detail}; it is started again")
             return
-        restart_condition = (
-            "the cause is fixed"
-            if child.group is not None and child.gave_up in REPAIR_CHECKS
-            else "you fix the cause and restart it"
-        )
-        if child.group is not None and REPAIR_CHECKS.get(child.gave_up) is _FOLDER_REPLACED:
-            restart_condition += (
-                ": it starts once it is replaced, or, with its folder back, by `posting-engine up --reload`"
-            )
+        restart_condition = "you fix the cause and restart it"
+        if child.group is not None and child.gave_up in REPAIR_CHECKS:
+            restart_condition = "the cause is fixed"
+            if REPAIR_CHECKS[child.gave_up] is _FOLDER_REPLACED:
+                restart_condition += (
+                    ": it starts once it is replaced, or, with its folder back, by `posting-engine up --reload`"
+                )
         self._announce(f"{child.name} {exit_text}{detail}; it stays down until {restart_condition}")
         peers = [other_child for other_child in self.children if other_child.group == child.group]
         # One group is unavailable, but the others keep serving.
@@ -848,43 +851,6 @@ async def wait_until_settled(child: SupervisedProcess, credentials: grpc.Channel
         serving_task.cancel()
 
 
-def _build_nodes(
-    config: ClusterConfig,
-    config_path: Path,
-    logs: Path,
-    get_launcher: Callable[[str], ProcessLauncher],
-    wait_for_repair: RepairWaiter,
-) -> Iterator[SupervisedProcess]:
-    for group in config.groups:
-        for replica in group.replicas:
-            name = _node_name(group.group, replica)
-            identity_options = ["--group", str(group.group), "--replica", replica.id]
-            command = ["node", "--config", str(config_path), *identity_options]
-            log, metrics, address = logs / f"{name}.log", metrics_address(replica), replica.grpc
-            yield SupervisedProcess(
-                name,
-                command,
-                group=group.group,
-                address=address,
-                log=log,
-                metrics=metrics,
-                launch=get_launcher(name),
-                wait_for_repair=wait_for_repair,
-            )
-
-
-def _build_routers(
-    config: ClusterConfig, config_path: Path, logs: Path, get_launcher: Callable[[str], ProcessLauncher]
-) -> Iterator[SupervisedProcess]:
-    for router_number, router in enumerate(config.routers):
-        name = f"router-{router_number}"
-        command = ["router", "--config", str(config_path), "--number", str(router_number)]
-        log, metrics = logs / f"{name}.log", metrics_address(router)
-        yield SupervisedProcess(
-            name, command, group=None, address=router.grpc, log=log, metrics=metrics, launch=get_launcher(name)
-        )
-
-
 def _map_replicas_by_name(config: ClusterConfig) -> dict[str, ReplicaConfig]:
     """Map the process name of each node to its replica's configuration."""
     return {_node_name(group.group, replica): replica for group in config.groups for replica in group.replicas}
@@ -899,21 +865,17 @@ def _node_name(group: int, replica: ReplicaConfig) -> str:
 
 
 def _child_to_json(child: SupervisedProcess, replica: ReplicaConfig | None = None) -> dict[str, object]:
-    metrics = {} if child.metrics is None else {"metrics": child.metrics}
-    replica_fields: dict[str, object] = {}
+    fields = dict[str, object](name=child.name, address=child.address, pid=child.pid, restarts=child.restarts)
+    if child.gave_up is not None:
+        fields["stays_down"] = child.gave_up.name
+    if child.metrics is not None:
+        fields["metrics"] = child.metrics
     if replica is not None:
-        replica_fields = {"group": child.group, "replica": replica.id, "peer": replica.peer, "folder": replica.folder}
-    return {
-        "name": child.name,
-        "address": child.address,
-        "pid": child.pid,
-        "restarts": child.restarts,
-        **({} if child.gave_up is None else {"stays_down": child.gave_up.name}),
-        **metrics,
-        **replica_fields,
-    }
+        fields |= {"group": child.group, "replica": replica.id, "peer": replica.peer, "folder": replica.folder}
+    return fields
 
 
-def _format_exit_status(status: int) -> str:
-    is_exit_code = status in ExitCode.__members__.values()
-    return f"{status} ({ExitCode(status).name})" if is_exit_code else str(status)
+def _describe_exit(status: int) -> str:
+    if status < 0:
+        return f"was killed by {signal.Signals(-status).name}"
+    return f"ended with {status} ({ExitCode(status).name})" if status in ExitCode else f"ended with {status}"

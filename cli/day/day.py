@@ -3,7 +3,7 @@
 import re
 import time
 from collections.abc import Sequence
-from typing import Any, Final
+from typing import Final
 
 import click
 
@@ -29,7 +29,7 @@ from operations.common.settings_changes import build_incomplete_error, by_option
 from operations.common.target import ClusterTarget
 from operations.common.values import NS_PER_S, format_timestamp
 from operations.files.dates import parse_day
-from operations.options.common import DATE, server_options, with_cluster
+from operations.options.common import DATE, ParsedParamType, server_options, with_cluster
 from postingengine import Ledger
 from postingengine.days import build_day_report
 from postingengine.v1.admin_service_pb2 import (
@@ -52,18 +52,16 @@ CLOSE_DELAY_NS: Final = NS_PER_S // 10
 _TIME_PATTERN: Final = re.compile(r"([01]\d|2[0-4]):([0-5]\d)")
 
 
-class CutoffTimeType(click.ParamType[int]):
-    """A click parameter type for the daily cutoff time, which it converts to minutes after midnight."""
+def _parse_cutoff_time(text: str) -> int:
+    """Convert a daily cutoff time of the form HH:MM to minutes after midnight."""
+    match = _TIME_PATTERN.fullmatch(text)
+    minutes = int(match[1]) * 60 + int(match[2]) if match else 0
+    if not 0 < minutes <= MIDNIGHT_MINUTES:
+        raise ValueError(f"{text!r} is not a cutoff time: use 00:01 to 24:00")
+    return minutes
 
-    name = "hh:mm"
 
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
-        """Parse HH:MM, or fail with a usage error."""
-        match = _TIME_PATTERN.fullmatch(str(value))
-        minutes = int(match[1]) * 60 + int(match[2]) if match else 0
-        if not 0 < minutes <= MIDNIGHT_MINUTES:
-            self.fail(f"{value!r} is not a cutoff time: use 00:01 to 24:00", param, ctx)
-        return minutes
+CUTOFF_TIME: Final = ParsedParamType("hh:mm", _parse_cutoff_time)
 
 
 @click.group()
@@ -90,9 +88,8 @@ def list_days(cluster: ClusterReader, as_json: bool) -> None:
         ]
         cutoff = _format_next_cutoff(days)
         has_ended = cutoff is not None and days.next.cut + CLOSE_DELAY_NS < time.time_ns()
-        print_table(
-            ["day", "until", "state"], [*rows, (days.next.date, cutoff or "unknown", _format_day_state(has_ended))]
-        )
+        rows.append((days.next.date, cutoff or "unknown", "to be closed" if has_ended else "open"))
+        print_table(["day", "until", "state"], rows)
         print_line("")
         print_line(_format_calendar(days.calendar))
     require_complete(days.unreachable)
@@ -187,7 +184,7 @@ def report(target: ClusterTarget, date: str, known_at: str | None, form: str | N
 
 @day.command()
 @click.option("--zone", help="Time zone of the calendar, such as Europe/Berlin.")
-@click.option("--ends", type=CutoffTimeType(), help="Daily cutoff time in that zone, such as 18:00. 24:00 is midnight.")
+@click.option("--ends", type=CUTOFF_TIME, help="Daily cutoff time in that zone, such as 18:00. 24:00 is midnight.")
 @click.option("--weekend", help="Non-business weekdays, such as sat,sun. Use '' for none.")
 @click.option("--holidays", help="Complete list of holidays, such as 2026-12-25,2026-12-26. Use '' for none.")
 @by_option
@@ -281,10 +278,6 @@ def _print_closed_day(closed: BusinessDay, days: BusinessDays, *, as_json: bool)
 def _format_next_cutoff(days: BusinessDays) -> str | None:
     """Format the next day's cutoff. Return None if the server sent 0 because it does not know the time zone."""
     return format_timestamp(days.next.cut + 1) if days.next.cut else None
-
-
-def _format_day_state(has_ended: bool) -> str:
-    return "to be closed" if has_ended else "open"
 
 
 def _format_calendar(calendar: BusinessCalendar) -> str:

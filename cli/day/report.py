@@ -49,11 +49,7 @@ def print_report(
         print_line("")
         print_line(f"{title}: {count}")
         if transfers:
-            print_table(
-                LATE_COLUMNS,
-                [format_late_row(transfer) for transfer in transfers[:LATE_TRANSFERS_SHOWN_MAX]],
-                numbers=["amount"],
-            )
+            print_table(LATE_COLUMNS, map(format_late_row, transfers[:LATE_TRANSFERS_SHOWN_MAX]), numbers=["amount"])
         if count > LATE_TRANSFERS_SHOWN_MAX:
             print_line(f"... and {count - LATE_TRANSFERS_SHOWN_MAX} more: --json has them")
     if unmatched:
@@ -191,9 +187,6 @@ def report_to_json(
         "transfers": [_late_transfer_to_json(transfer) for transfer in report.later],
         "count": report.later_count,
     }
-    unmatched_fields: dict[str, object] = (
-        {"unmatched": [unmatched_to_json(summary) for summary in unmatched]} if unmatched else {}
-    )
     columns, rows = _build_trial_balance(report, chart)
     fields: dict[str, object] = {
         "day": report.date,
@@ -217,7 +210,9 @@ def report_to_json(
             for group in report.groups
         ],
     }
-    return fields | unmatched_fields | ({"is_unordered": True} if report.is_unordered else {})
+    if unmatched:
+        fields["unmatched"] = [unmatched_to_json(summary) for summary in unmatched]
+    return fields | ({"is_unordered": True} if report.is_unordered else {})
 
 
 def _late_transfer_to_json(transfer: LateTransfer) -> dict[str, object]:
@@ -250,20 +245,7 @@ svg { display: block; width: 100%; height: .7rem; }
 .bars td:last-child { width: 45%; }
 @media print { :root { font-size: 10px; } section { border: 0; padding: 0; } tr { break-inside: avoid; } }
 """
-NUMERIC_COLUMNS: Final = frozenset(
-    [
-        "code",
-        "opening",
-        "debits",
-        "credits",
-        "closing",
-        "balance",
-        "amount",
-        "restated",
-        "difference",
-        *UNMATCHED_COLUMNS[2:],
-    ]
-)
+NUMERIC_COLUMNS: Final = frozenset([*COLUMNS[1:], *RESTATED_COLUMNS[1:], *UNMATCHED_COLUMNS[2:], "balance", "amount"])
 BAR_WIDTH_MAX: Final = 1000
 """Width of the longest bar, in SVG units."""
 _BAR_TEMPLATE: Final = (
@@ -292,12 +274,8 @@ def render_report_html(
         _render_section("Refused, by reason", _render_count_chart(report.refused)) if report.refused else "",
     ]
     if report.known_at != report.date:
-        blocks.append(
-            _render_section(
-                f"Restated as known at the end of {report.known_at}",
-                _render_table(RESTATED_COLUMNS, format_restated_rows(report, chart)),
-            )
-        )
+        table = _render_table(RESTATED_COLUMNS, format_restated_rows(report, chart))
+        blocks.append(_render_section(f"Restated as known at the end of {report.known_at}", table))
     for heading, transfers, count in list_late_sections(report):
         rows = [format_late_row(transfer) for transfer in transfers]
         blocks.append(_render_section(f"{heading}: {count}", _render_table(LATE_COLUMNS, rows) if rows else ""))

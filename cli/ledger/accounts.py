@@ -5,6 +5,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import date
+from functools import partial
 from typing import Any, Final
 
 import click
@@ -15,7 +16,6 @@ from cli.security.proposing import Proposing, proposal_options
 from engine.core.accounts.limit_zones import BUSINESS_DAYS
 from engine.core.accounts.velocity_limits import NO_LIMIT
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.formatting import escape_for_terminal
 from operations.common.account_display import (
     LIMIT_PERIODS,
     VERBS_BY_SIDE,
@@ -48,7 +48,7 @@ from operations.common.connection import (
     staleness_ms,
     warn_truncated,
 )
-from operations.common.output import json_option, print_json, print_json_list, print_line, print_table
+from operations.common.output import json_option, print_json, print_json_list, print_line, print_note, print_table
 from operations.common.references import Reference, format_reference
 from operations.common.report_calendar import CalendarName, describe_coverage, format_instant
 from operations.common.values import PointInTime, format_amount, format_timestamp, id_text, parse_amount, parse_balance
@@ -254,10 +254,7 @@ def account_to_json(server: Server, answer: AccountAnswer) -> dict[str, object]:
         "owner": state.account.owner or None,
         "version": state.version,
         "created_at": format_timestamp(state.created_at),
-        "debits_posted": unsigned(balances.debits_posted),
-        "credits_posted": unsigned(balances.credits_posted),
-        "debits_reserved": unsigned(balances.debits_reserved),
-        "credits_reserved": unsigned(balances.credits_reserved),
+        **_sums_to_json(balances),
         "debits_under_way": unsigned(balances.debits_under_way) if balances.HasField("debits_under_way") else None,
         "credits_under_way": unsigned(balances.credits_under_way) if balances.HasField("credits_under_way") else None,
         "balance": signed(balances.balance),
@@ -270,6 +267,11 @@ def account_to_json(server: Server, answer: AccountAnswer) -> dict[str, object]:
             "stale_ms": answer.read_at.stale_ms if answer.read_at.HasField("stale_ms") else None,
         },
     }
+
+
+def _sums_to_json(balances: Balances) -> dict[str, int]:
+    names = ("debits_posted", "credits_posted", "debits_reserved", "credits_reserved")
+    return {name: unsigned(getattr(balances, name)) for name in names}
 
 
 def _sum_in_transit(balances: Balances) -> int:
@@ -294,10 +296,7 @@ def _bucket_to_json(bucket: BucketState) -> dict[str, object]:
         "group": bucket.group,
         "balance": signed(bucket.balances.balance),
         "available": signed(bucket.balances.available),
-        "debits_posted": unsigned(bucket.balances.debits_posted),
-        "credits_posted": unsigned(bucket.balances.credits_posted),
-        "debits_reserved": unsigned(bucket.balances.debits_reserved),
-        "credits_reserved": unsigned(bucket.balances.credits_reserved),
+        **_sums_to_json(bucket.balances),
         "moved_in": signed(bucket.moved_in),
         "moving_out": unsigned(bucket.moving_out),
         "log_index": bucket.log_index,
@@ -477,9 +476,7 @@ def create(
             (existing_account,) = read_accounts(server, [account])
             if (stored_name := existing_account.state.account.name) and not is_same_text(stored_name, name):
                 message = f"The account already exists, and its name is {stored_name}, not {name}"
-                click.echo(
-                    escape_for_terminal(f"{message}: `posting-engine accounts update --name` renames it."), err=True
-                )
+                print_note(f"{message}: `posting-engine accounts update --name` renames it.")
 
 
 @accounts.command()
@@ -827,14 +824,8 @@ def balance(
         return
     dates = DateOptions.from_server(calendar, server, basis)
     time_ns, last_ns = dates.resolve_point(at)
-    rows = [
-        (
-            account,
-            fetch_account_ledger(server, account),
-            _fetch_balance_at(server, account, last_ns, basis, consistency),
-        )
-        for account in accounts
-    ]
+    fetch_balance = partial(_fetch_balance_at, server, time_ns=last_ns, basis=basis, consistency=consistency)
+    rows = [(account, fetch_account_ledger(server, account), fetch_balance(account)) for account in accounts]
     if as_json:
         print_json(
             [
@@ -844,25 +835,12 @@ def balance(
             ]
         )
         return
-    print_table(
-        ["account", "ledger", "at", "balance", "debits", "credits", *RESERVED_COLUMNS],
-        [
-            (
-                id_text(account),
-                server.code(ledger),
-                format_instant(last_ns),
-                format_amount(signed(response.balance.balance), server.scale(ledger)),
-                format_amount(unsigned(response.balance.debits_posted), server.scale(ledger)),
-                format_amount(unsigned(response.balance.credits_posted), server.scale(ledger)),
-                *(
-                    "" if reserved_amount is None else format_amount(reserved_amount, server.scale(ledger))
-                    for reserved_amount in _get_reserved_amounts(response.balance)
-                ),
-            )
-            for account, ledger, response in rows
-        ],
-        numbers=["balance", "debits", "credits", *RESERVED_COLUMNS],
-    )
+    amount_columns = ["balance", "debits", "credits", *RESERVED_COLUMNS]
+    cells = [
+        _format_past_balance_row(server, account, ledger, last_ns, response.balance)
+        for account, ledger, response in rows
+    ]
+    print_table(["account", "ledger", "at", *amount_columns], cells, numbers=amount_columns)
     print_staleness(response.read_at for _, _, response in rows)
     print_line(describe_coverage(basis, 0, last_ns))
     dates.print_calendar()
@@ -870,15 +848,18 @@ def balance(
         click.echo("so far: that time is yet to come")
 
 
+def _format_past_balance_row(server: Server, account: bytes, ledger: int, at_ns: int, past: PostedBalance) -> list[str]:
+    posted = signed(past.balance), unsigned(past.debits_posted), unsigned(past.credits_posted)
+    amounts = (*posted, *_get_reserved_amounts(past))
+    cells = ("" if amount is None else format_amount(amount, server.scale(ledger)) for amount in amounts)
+    return [id_text(account), server.code(ledger), format_instant(at_ns), *cells]
+
+
 def _fetch_balance_at(
     server: Server, account: bytes, time_ns: int, basis: str, consistency: Consistency | None
 ) -> GetBalanceAtResponse:
     request = GetBalanceAtRequest(
-        account=account,
-        basis=BASIS_BY_NAME[basis],
-        time=time_ns,
-        consistency=consistency,
-        with_reserved=True,
+        account=account, basis=BASIS_BY_NAME[basis], time=time_ns, consistency=consistency, with_reserved=True
     )
     return server.call(server.posting.GetBalanceAt, request)
 

@@ -3,36 +3,31 @@
 import re
 from collections.abc import Sequence
 from decimal import Decimal
-from typing import Any, Final
+from typing import Final
 
 import click
 
 from operations.common.account_names import format_typed_id
-from operations.options.common import ID, build_transfer_refusal
+from operations.options.common import ID, ParsedParamType, build_transfer_refusal
 from postingengine import Condition, Outcome, Result, as_id
 
 _CONDITION: Final = re.compile(r"(.+):(balance|available)(>=|<=)(-?[0-9]{1,40}(?:\.[0-9]{1,40})?)")
 
 
-class _ConditionType(click.ParamType[Condition]):
-    """A click parameter type for a text such as name:loan:balance<=-0.01."""
-
-    name = "condition"
-
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Condition:
-        """Parse the condition, or fail with a usage error."""
-        if (parts := _CONDITION.fullmatch(value)) is None:
-            advice = "write ACCOUNT:balance or ACCOUNT:available, then >= or <= and an amount, all in quotes"
-            self.fail(f"{value!r} is not a condition: {advice}", param, ctx)
-        account, bound = ID.convert(parts[1], param, ctx), Decimal(parts[4])
-        at_least, at_most = (bound, None) if parts[3] == ">=" else (None, bound)
-        return Condition(account, at_least, at_most, available=parts[2] == "available")
+def _parse_condition(text: str) -> Condition:
+    """Parse a text such as name:loan:balance<=-0.01."""
+    if (parts := _CONDITION.fullmatch(text)) is None:
+        advice = "write ACCOUNT:balance or ACCOUNT:available, then >= or <= and an amount, all in quotes"
+        raise ValueError(f"{text!r} is not a condition: {advice}")
+    account, bound = ID(parts[1]), Decimal(parts[4])
+    at_least, at_most = (bound, None) if parts[3] == ">=" else (None, bound)
+    return Condition(account, at_least, at_most, available=parts[2] == "available")
 
 
 conditions_option: Final = click.option(
     "--if",
     "conditions",
-    type=_ConditionType(),
+    type=ParsedParamType("condition", _parse_condition),
     multiple=True,
     help="Post only if an account meets a condition, such as 'name:loan:balance<=-0.01' or 'name:alice:available>=50'. "
     "Repeat it for several conditions, and in a retry.",

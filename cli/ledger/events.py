@@ -138,11 +138,8 @@ def events(
     ):
         for event, more_follow in _limit_events(stream, limit, names, follow=follow):
             if names is None:
-                line = json.dumps(
-                    *add_large_number_strings(mark_last_entry([_event_to_json(event)], more_follow=more_follow)),
-                    ensure_ascii=False,
-                )
-                click.echo(escape_json_for_terminal(line))
+                (entry,) = add_large_number_strings(mark_last_entry([_event_to_json(event)], more_follow=more_follow))
+                click.echo(escape_json_for_terminal(json.dumps(entry, ensure_ascii=False)))
             else:
                 print_line(_format_event(server, event, names))
             if more_follow:
@@ -160,12 +157,8 @@ class _AccountNameCache(dict[bytes, str]):
     def load(self, events: Iterable[Event]) -> None:
         """Replace the cached names with those of the accounts in `events`, using one bulk lookup."""
         self.clear()
-        self.update(
-            read_names(
-                (id for event in events for id in _get_account_ids(event) if id != NO_ID),
-                self._server.read_account_names,
-            )
-        )
+        ids = (id for event in events for id in _get_account_ids(event) if id != NO_ID)
+        self.update(read_names(ids, self._server.read_account_names))
 
 
 def _get_account_ids(event: Event) -> tuple[bytes, ...]:
@@ -359,13 +352,8 @@ def list_subscriptions(cluster: ClusterReader, as_json: bool) -> None:
     if as_json:
         missing_groups = [unreachable_group_json(unreachable) for unreachable in cluster.undescribed_groups]
         consumers = [_consumer_to_json(status) for status in statuses]
-        print_json(
-            {
-                "subscriptions": [_cursor_to_json(*entry) for entry in cursors],
-                "consumers": consumers,
-                "missing": missing_groups,
-            }
-        )
+        entries = [_cursor_to_json(*entry) for entry in cursors]
+        print_json({"subscriptions": entries, "consumers": consumers, "missing": missing_groups})
     elif cursors:
         rows = [
             (cursor.subscription, str(group), str(cursor.behind), _format_cursor_time(cursor) or "the beginning")

@@ -92,29 +92,23 @@ def open_reservations(cluster: ClusterReader, limit: int, as_json: bool) -> None
     open_items = cluster.list_open(limit)
     if open_items.more_follow:
         warn_truncated(limit)
+    transactions = merge_transactions(open_items.chains)
+    reservations = list(merge_reservations(open_items.reservations))
     if as_json:
         missing_groups = [{"missing": unreachable_group_json(unreachable)} for unreachable in cluster.missing]
-        entries = [
-            *map(_transaction_to_json, merge_transactions(open_items.chains)),
-            *map(_reservation_to_json, merge_reservations(open_items.reservations)),
-        ]
+        entries = [*map(_transaction_to_json, transactions), *map(_reservation_to_json, reservations)]
         print_json([*mark_last_entry(entries, more_follow=open_items.more_follow), *missing_groups])
     else:
-        if open_items.chains:
-            rows = [
-                row
-                for transaction in merge_transactions(open_items.chains)
-                for row in _format_transaction_rows(cluster, transaction)
-            ]
-            legs = [leg for transaction in merge_transactions(open_items.chains) for leg in transaction.own.legs]
+        if transactions:
+            rows = [row for transaction in transactions for row in _format_transaction_rows(cluster, transaction)]
+            legs = [leg for transaction in transactions for leg in transaction.own.legs]
             print_table(*add_description_column(TRANSACTION_COLUMNS, rows, legs), numbers=["amount", "age s"])
-        if open_items.reservations:
-            reservations = list(merge_reservations(open_items.reservations))
+        if reservations:
             rows = [_format_reservation_row(cluster, reservation) for reservation in reservations]
             records = [reservation.own for reservation in reservations]
             table = add_description_column(*_add_annotation_column(RESERVATION_COLUMNS, rows, records), records)
             print_table(*table, numbers=["amount", "committed", "left", "age s"])
-        if not open_items.chains and not open_items.reservations:
+        if not transactions and not reservations:
             print_line("Nothing is open in the groups that answered." if cluster.missing else "Nothing is open.")
         for unreachable in cluster.missing:
             print_line(f"missing: {format_unreachable_group(unreachable)}")
@@ -281,13 +275,7 @@ def holds(server: Server, account: bytes, limit: int, consistency: Consistency |
     if more_follow:
         warn_truncated(limit)
     if as_json:
-        print_json(
-            mark_last_entry(
-                [transfer_to_json(reservation) for reservation in reservations],
-                more_follow=more_follow,
-                read_at=read_at,
-            )
-        )
+        print_json(mark_last_entry(list(map(transfer_to_json, reservations)), more_follow=more_follow, read_at=read_at))
         return
     if reservations:
         rows = [_format_account_reservation_row(server, reservation) for reservation in reservations]

@@ -26,7 +26,7 @@ from cli.security.proposing import Proposing, proposal_options
 from operations.common.connection import Server
 from operations.common.output import json_option
 from operations.common.references import Reference
-from operations.options.common import ID, with_server
+from operations.options.common import ID, ParsedParamType, with_server
 from operations.options.texts import description_option, metadata_option, reference_option
 from postingengine import (
     Commit,
@@ -44,32 +44,22 @@ from postingengine.common.spelling import ALL
 _PERCENT: Final = "%"
 
 
-class _RecipientType(click.ParamType[bytes | Part]):
-    """A click parameter type for ACCOUNT, ACCOUNT=WEIGHT or ACCOUNT=PERCENTAGE%."""
-
-    name = "account[=share]"
-
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> bytes | Part:
-        """Split the text at its last equals sign, or fail with a usage error."""
-        account, separator, share = value.rpartition("=")
-        if not separator:
-            return ID.convert(value, param, ctx)
-        try:
-            number = Decimal(share.removesuffix(_PERCENT))
-        except InvalidOperation:
-            self.fail(f"{share!r} is not a share: write a weight such as 3, or a percentage such as 2.5%", param, ctx)
-        return Part(ID.convert(account, param, ctx), **{"percent" if share.endswith(_PERCENT) else "share": number})
+def _parse_recipient(text: str) -> bytes | Part:
+    """Parse ACCOUNT, ACCOUNT=WEIGHT or ACCOUNT=PERCENTAGE%, which is split at its last equals sign."""
+    account, separator, share = text.rpartition("=")
+    if not separator:
+        return ID(text)
+    try:
+        number = Decimal(share.removesuffix(_PERCENT))
+    except InvalidOperation:
+        raise ValueError(f"{share!r} is not a share: write a weight such as 3, or a percentage such as 2.5%") from None
+    return Part(ID(account), **{"percent" if share.endswith(_PERCENT) else "share": number})
 
 
-class _FillType(click.ParamType[tuple[bytes, str | None]]):
-    """A click parameter type for ACCOUNT or ACCOUNT=CAP. The cap stays a text until the ledger is known."""
-
-    name = "account[=cap]"
-
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> tuple[bytes, str | None]:
-        """Split the text at its last equals sign, or fail with a usage error."""
-        account, separator, cap = value.rpartition("=")
-        return (ID.convert(account, param, ctx), cap) if separator else (ID.convert(value, param, ctx), None)
+def _parse_fill(text: str) -> tuple[bytes, str | None]:
+    """Parse ACCOUNT or ACCOUNT=CAP. The cap stays a text until the ledger is known."""
+    account, separator, cap = text.rpartition("=")
+    return (ID(account), cap) if separator else (ID(text), None)
 
 
 def _with_submission(command: Callable[..., None]) -> Callable[..., None]:
@@ -146,7 +136,7 @@ def _with_submission(command: Callable[..., None]) -> Callable[..., None]:
 @click.option(
     "--to",
     "recipients",
-    type=_RecipientType(),
+    type=ParsedParamType("account[=share]", _parse_recipient),
     multiple=True,
     required=True,
     help="Account that receives. Repeat it with weights (name:ann=3) or percentages (name:fees=2.5%) to split the "
@@ -155,7 +145,7 @@ def _with_submission(command: Callable[..., None]) -> Callable[..., None]:
 @click.option(
     "--fill",
     "fills",
-    type=_FillType(),
+    type=ParsedParamType("account[=cap]", _parse_fill),
     multiple=True,
     help="Account that receives at most its debt, or at most a cap (name:fees=5.00), before --to receives the rest. "
     "Repeat it to fill several accounts in order.",

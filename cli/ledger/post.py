@@ -152,6 +152,14 @@ def post(
         raise click.UsageError("--or-prevent requires --release")
     expected_total = _parse_expected_total(expect_total, kind, ledger)
     id = transfer_id or generate_transfer_id(server, debit)
+    flags = {
+        Flag.KEEP_REST: keep_rest,
+        Flag.UP_TO_AVAILABLE if kind == Kind.REVERSE else Flag.BALANCING_DEBIT: up_to,
+        Flag.OR_PREVENT: or_prevent,
+        Flag.FORCE: force,
+        Flag.LATE: late,
+        Flag.LIMIT_EXEMPT: limit_exempt,
+    }
     transfer = Transfer(
         id=id,
         debit=debit,
@@ -159,7 +167,7 @@ def post(
         amount=_parse_transfer_amount(amount, kind, ledger),
         ledger=ledger.number,
         kind=kind,
-        flags=_build_flags(kind, keep_rest, up_to, or_prevent, force, late, limit_exempt),
+        flags=Flag(sum(flag for flag, is_set in flags.items() if is_set)),
         expected_total=expected_total,
         followed=original_id,
         reference=reference.reference_text or reference.reference or NO_ID,
@@ -221,17 +229,3 @@ def _parse_expected_total(text: str | None, kind: Kind, ledger: LedgerInfo) -> i
     if kind not in (Kind.ADJUST, Kind.REVERSE):
         raise click.UsageError("--expect-total requires --adjust or --reverse")
     return 0 if ZERO_AMOUNT.fullmatch(text) else parse_amount_argument(text, ledger.scale, "--expect-total")
-
-
-def _build_flags(
-    kind: Kind, keep_rest: bool, up_to: bool, or_prevent: bool, force: bool, late: bool, limit_exempt: bool
-) -> Flag:
-    flags = {
-        Flag.KEEP_REST: keep_rest,
-        Flag.UP_TO_AVAILABLE if kind == Kind.REVERSE else Flag.BALANCING_DEBIT: up_to,
-        Flag.OR_PREVENT: or_prevent,
-        Flag.FORCE: force,
-        Flag.LATE: late,
-        Flag.LIMIT_EXEMPT: limit_exempt,
-    }
-    return Flag(sum(flag for flag, is_set in flags.items() if is_set))

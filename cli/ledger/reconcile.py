@@ -26,25 +26,21 @@ from operations.common.transfer_display import kind_name
 from operations.common.values import format_amount, id_text
 from operations.options.common import with_cluster
 from postingengine.common.amounts import unsigned
+from postingengine.v1.transfer_pb2 import StoredTransfer
 
 REUSED_COLUMNS: Final = ("reused id", "group", "kind", "debit", "credit", "moved", "ledger")
 
 
 def format_reused_id_rows(cluster: ClusterReader, pairs: Iterable[ReusedIdPair]) -> list[list[str]]:
     """Format two table rows for each pair of transfers that share an id."""
-    return [
-        [
-            id_text(stored_transfer.transfer.id),
-            str(stored_transfer.group),
-            kind_name(stored_transfer),
-            id_text(stored_transfer.transfer.debit_account),
-            id_text(stored_transfer.transfer.credit_account),
-            format_amount(unsigned(stored_transfer.moved), cluster.scale(stored_transfer.transfer.ledger)),
-            cluster.code(stored_transfer.transfer.ledger),
-        ]
-        for pair in pairs
-        for stored_transfer in pair
-    ]
+    return [_format_reused_id_row(cluster, stored) for pair in pairs for stored in pair]
+
+
+def _format_reused_id_row(cluster: ClusterReader, stored: StoredTransfer) -> list[str]:
+    request = stored.transfer
+    accounts = id_text(request.debit_account), id_text(request.credit_account)
+    moved = format_amount(unsigned(stored.moved), cluster.scale(request.ledger))
+    return [id_text(request.id), str(stored.group), kind_name(stored), *accounts, moved, cluster.code(request.ledger)]
 
 
 def reused_id_to_json(pair: ReusedIdPair) -> dict[str, object]:

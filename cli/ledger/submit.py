@@ -7,12 +7,11 @@ import click
 
 from cli.ledger.accounts import describe_remaining_limit
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.formatting import escape_for_terminal
 from engine.rpc.faults import MONEY_MAY_HAVE_MOVED
 from operations.common.account_names import format_typed_id
 from operations.common.account_reads import fetch_account_ledger
 from operations.common.connection import LedgerInfo, Server, format_status, is_permission_denied
-from operations.common.output import print_json, print_table
+from operations.common.output import print_json, print_note, print_table
 from operations.common.values import format_amount, format_timestamp, id_text, parse_amount
 from operations.options.common import CODE_MAX, ID, TIME, build_transfer_refusal
 from postingengine import Fault, Id, Kind, NotFound, Outcome, Result, Transfer, as_id
@@ -138,13 +137,9 @@ def build_post_error(server: Server, fault: Fault, retry_id: bytes) -> EngineSto
 
 def warn_about_missing_balances(results: Sequence[Result]) -> None:
     """Explain on standard error why balances are missing. The exit code depends only on the outcome."""
-    warnings = [
-        f"the balances could not be read: {format_status(fault.told)}"
-        for result in results
-        if (fault := result.balances_fault) is not None
-    ]
-    for warning in dict.fromkeys(warnings):
-        click.echo(escape_for_terminal(warning), err=True)
+    faults = (result.balances_fault for result in results)
+    for cause in dict.fromkeys(format_status(fault.told) for fault in faults if fault is not None):
+        print_note(f"the balances could not be read: {cause}")
 
 
 def require_posted(server: Server, legs: Sequence[Transfer], results: Sequence[Result]) -> None:
@@ -193,17 +188,12 @@ def format_details(ledger: LedgerInfo, leg: Transfer, result: Result) -> str:
 def print_chain_results(server: Server, legs: Sequence[Transfer], results: Sequence[Result], *, as_json: bool) -> None:
     """Print a table or a JSON list with one entry per leg."""
     if as_json:
-        print_json(
-            [
-                result_to_json(result)
-                | {
-                    "kind": leg.kind.name,
-                    "debit_account": _format_id(leg.debit),
-                    "credit_account": _format_id(leg.credit),
-                }
-                for leg, result in zip(legs, results, strict=True)
-            ]
-        )
+        entries = [
+            result_to_json(result)
+            | {"kind": leg.kind.name, "debit_account": _format_id(leg.debit), "credit_account": _format_id(leg.credit)}
+            for leg, result in zip(legs, results, strict=True)
+        ]
+        print_json(entries)
         return
     balance_columns = BALANCE_COLUMNS if any(map(_read_balances, results)) else ()
     rows = []

@@ -244,8 +244,8 @@ def transfer(
         funds_at_refusal(server, record, history, consistency) if history else None
         for record, history in zip(stored_transfers, histories, strict=True)
     ]
+    details = zip(stored_transfers, histories, funds, strict=True)
     if as_json:
-        details = zip(stored_transfers, histories, funds, strict=True)
         print_json(
             [
                 transfer_to_json(record)
@@ -255,18 +255,14 @@ def transfer(
             ]
         )
     else:
-        for index, (record, history, payer_funds) in enumerate(zip(stored_transfers, histories, funds, strict=True)):
+        for index, (record, history, payer_funds) in enumerate(details):
             if index:
                 click.echo()
-            history_rows = list[tuple[str, str]]()
+            rows = _format_transfer_rows(server, record, payer_funds)
             if history:
-                history_rows = [
-                    ("caller", format_requester(record, history)),
-                    ("waits for", describe_wait(record, history)),
-                    *format_proof_rows(history),
-                ]
-            rows = [row for row in (*_format_transfer_rows(server, record, payer_funds), *history_rows) if row[1]]
-            print_table(["transfer", id_text(record.transfer.id)], rows)
+                rows += [("caller", format_requester(record, history)), ("waits for", describe_wait(record, history))]
+                rows += format_proof_rows(history)
+            print_table(["transfer", id_text(record.transfer.id)], [row for row in rows if row[1]])
             if history:
                 click.echo()
                 print_history(server, history)
@@ -301,26 +297,20 @@ def _format_transfer_rows(
     ]
     if condition := describe_condition(stored, format_units):
         parties_and_amounts = [("kind", "CONDITION"), ("account", id_text(request.debit_account)), ("needs", condition)]
+    outcome, chain_state = outcome_name(stored), chain_state_name(stored).lower()
+    outcome_text = outcome or (
+        REFUSED_REASON_UNKNOWN_LABEL if is_refused_for_unknown_reason(stored) else UNDECIDED_LABEL
+    )
+    funds = ""
+    if payer_funds:
+        funds = f"{format_units(payer_funds.balance)}, of which {format_units(payer_funds.held)} was held"
+    refunded = format_amount(stored.reversed) if unsigned(stored.reversed) else explain_unknown_reversed_amount(stored)
     return [
-        (
-            "outcome",
-            "RESERVED"
-            if reservation_state and outcome_name(stored) == "POSTED"
-            else outcome_name(stored)
-            or (REFUSED_REASON_UNKNOWN_LABEL if is_refused_for_unknown_reason(stored) else UNDECIDED_LABEL),
-        ),
-        ("which means", "" if outcome_name(stored) in ("", "POSTED") else explain_outcome(stored.outcome)),
-        (
-            "payer then had",
-            f"{format_units(payer_funds.balance)}, of which {format_units(payer_funds.held)} was held"
-            if payer_funds
-            else "",
-        ),
+        ("outcome", "RESERVED" if reservation_state and outcome == "POSTED" else outcome_text),
+        ("which means", "" if outcome in ("", "POSTED") else explain_outcome(stored.outcome)),
+        ("payer then had", funds),
         *parties_and_amounts,
-        (
-            "reversed",
-            format_amount(stored.reversed) if unsigned(stored.reversed) else explain_unknown_reversed_amount(stored),
-        ),
+        ("reversed", refunded),
         ("adjusted to", format_amount(stored.adjusted_amount) if stored.HasField("adjusted_amount") else ""),
         ("reservation", reservation_state.lower()),
         ("committed", format_amount(stored.committed) if reservation_state and stored.HasField("committed") else ""),
@@ -337,10 +327,5 @@ def _format_transfer_rows(
         ("annotations version", str(stored.annotations_version or "")),
         ("redacted", "yes: its description, metadata and annotations were removed" if stored.redacted else ""),
         ("code", str(request.code or "")),
-        (
-            "chain",
-            f"{chain_state_name(stored).lower()}, of which this is leg {stored.leg + 1}"
-            if chain_state_name(stored)
-            else "",
-        ),
+        ("chain", chain_state and f"{chain_state}, of which this is leg {stored.leg + 1}"),
     ]

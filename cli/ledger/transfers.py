@@ -72,14 +72,21 @@ def fetch_transfers(
     """Return up to `limit` matching transfers, whether more exist, and each group's read point, which states how
     current its response was.
     """
-    read_at = list[ReadPoint]()
+    transfers, more_follow, pages = _read_transfer_pages(server, request, limit)
+    return transfers, more_follow, [point for page in pages for point in page.read_at]
+
+
+def _read_transfer_pages(
+    server: Server, request: ListTransfersRequest, limit: int
+) -> tuple[list[StoredTransfer], bool, list[ListTransfersResponse]]:
+    pages = list[ListTransfersResponse]()
 
     def iter_transfers() -> Iterator[StoredTransfer]:
         for page in read_pages(server, server.posting.ListTransfers, request, limit):
-            read_at.extend(page.read_at)
+            pages.append(page)
             yield from page.transfers
 
-    return *take_first(limit, iter_transfers()), read_at
+    return *take_first(limit, iter_transfers()), pages
 
 
 def transfer_to_json(stored: StoredTransfer) -> dict[str, object]:
@@ -167,14 +174,7 @@ def search_by_references(
 def search_transfers(server: Server, request: ListTransfersRequest, limit: int) -> TransferSearchResult:
     """Find up to `limit` transfers, including undecided cross-group transfers. Raises `EngineStopped`."""
     request.return_partial_success = True
-    responses = list[ListTransfersResponse]()
-
-    def iter_transfers() -> Iterator[StoredTransfer]:
-        for page in read_pages(server, server.posting.ListTransfers, request, limit):
-            responses.append(page)
-            yield from page.transfers
-
-    transfers, more_follow = take_first(limit, iter_transfers())
+    transfers, more_follow, responses = _read_transfer_pages(server, request, limit)
     missing_groups = {group for page in responses for group in page.missing}
     read_at = [point for page in responses for point in page.read_at]
     is_stale = request.consistency.WhichOneof("level") == "stale"
@@ -428,13 +428,7 @@ def transfers(
     if more_follow:
         warn_truncated(limit)
     if as_json:
-        print_json(
-            mark_last_entry(
-                [transfer_to_json(stored_transfer) for stored_transfer in matches],
-                more_follow=more_follow,
-                read_at=read_at,
-            )
-        )
+        print_json(mark_last_entry(list(map(transfer_to_json, matches)), more_follow=more_follow, read_at=read_at))
     elif matches:
         print_transfers(server, matches)
     elif missing_groups:

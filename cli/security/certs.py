@@ -152,33 +152,27 @@ def certs(
         click.echo(
             f"{', '.join(revoked)} is revoked on machines that have {revocation_list}: copy it to every machine."
         )
-        if own_revoked := [
-            spec.name
-            for spec in (*build_process_specs(config), *build_client_specs([OPERATOR]))
-            if spec.name in revoked
-        ]:
+        own_specs = (*build_process_specs(config), *build_client_specs([OPERATOR]))
+        if own_revoked := [spec.name for spec in own_specs if spec.name in revoked]:
             click.echo(
                 f"The cluster refuses its own {', '.join(own_revoked)} until `posting-engine certs` has reissued it."
             )
         return
     specs = [*build_process_specs(config, hosts), *build_client_specs([OPERATOR, *clients])]
-    existing_clients = [
-        spec for spec in build_client_specs(list_clients(certificate_folder)) if spec not in specs
-    ]  # Renew these too.
+    # Renew the existing clients' certificates too.
+    specs += [spec for spec in build_client_specs(list_clients(certificate_folder)) if spec not in specs]
     problems = ""
     if requests:
-        paths = write_signing_requests(certificate_folder, config.cluster_id, [*specs, *existing_clients], renew=renew)
+        paths = write_signing_requests(certificate_folder, config.cluster_id, specs, renew=renew)
         advice = (
             "have them signed with all of their subject alternative names, and save the .pem files and your "
             f"authority's {AUTHORITY_FILE} in the same folder"
         )
     else:
-        paths = issue_certificates(
-            certificate_folder, config.cluster_id, [*specs, *existing_clients], days, renew=renew
-        )
+        paths = issue_certificates(certificate_folder, config.cluster_id, specs, days, renew=renew)
         advice = f"keep {certificate_folder / 'ca.key'} secret"
         if not paths:
-            problems = _check_without_authority_key(certificate_folder, config.cluster_id, [*specs, *existing_clients])
+            problems = _check_without_authority_key(certificate_folder, config.cluster_id, specs)
     click.echo("\n".join(_describe_result(paths, advice, problems, path if section is None else None)))
 
 

@@ -8,6 +8,7 @@ from typing import Any, Final
 
 import click
 
+from cli.admin.ledgers import resolve_ledger_number
 from cli.security.proposing import Proposing, proposal_options
 from engine.access.callers import encode_granted_name
 from engine.core.roles import (
@@ -122,15 +123,10 @@ def list_roles(cluster: ClusterReader, as_json: bool) -> None:
     ]
     cluster_prefix = spiffe_uri(cluster.description.cluster_id, "")
     grants = _parse_grants(callers)
+    history = [_change_to_json(change, cluster_prefix) for change in changes]
     if as_json:
-        print_json(
-            {
-                "policy": policy,
-                "roles": callers,
-                "can_force_alone": _list_forcing_callers(grants),
-                "history": [_change_to_json(change, cluster_prefix) for change in changes],
-            }
-        )
+        forcing_callers = _list_forcing_callers(grants)
+        print_json({"policy": policy, "roles": callers, "can_force_alone": forcing_callers, "history": history})
         return
     print_line(f"The policy is {policy}.")
     _print_policy_exceptions(cluster)
@@ -141,9 +137,7 @@ def list_roles(cluster: ClusterReader, as_json: bool) -> None:
     )
     if changes:
         print_line("")
-        rows = [
-            tuple(str(value or "") for value in _change_to_json(change, cluster_prefix).values()) for change in changes
-        ]
+        rows = [tuple(str(value or "") for value in change.values()) for change in history]
         print_table(["changed", "of", "from", "to", "by"], rows)
 
 
@@ -264,12 +258,9 @@ def revoke(
             and (not ledgers or not remaining_grant.ledger)
             and not owners
         ):
-            remedy = (
-                f"repeat this with --ledger {remaining_grant.ledger}"
-                if remaining_grant.ledger
-                else "repeat this without --ledger"
-            )
-            scope = f"in ledger {remaining_grant.ledger}" if remaining_grant.ledger else "in all ledgers"
+            ledger = remaining_grant.ledger
+            remedy = f"repeat this with --ledger {ledger}" if ledger else "repeat this without --ledger"
+            scope = f"in ledger {ledger}" if ledger else "in all ledgers"
             raise EngineStopped(
                 ExitCode.REFUSED, f"{name} still has the role {remaining_grant.role}, granted {scope}: {remedy}"
             )
@@ -409,20 +400,15 @@ def _build_grants(
         raise EngineStopped(
             ExitCode.USAGE, f"the caller's name is empty: name a caller, or write `{SELF_NAME}` for yourself"
         )
-    description = cluster.description
-    caller = (
-        ""
-        if name == SELF_NAME
-        else spiffe_uri(description.cluster_id, name)
-        if name.startswith(client_name(""))
-        else name
-    )
+    caller = "" if name == SELF_NAME else name
+    if name.startswith(client_name("")):
+        caller = spiffe_uri(cluster.description.cluster_id, name)
     cluster_wide_role = next((role for role in roles if role not in PER_LEDGER_ROLES), None)
     if ledgers and cluster_wide_role is not None:
         raise EngineStopped(
             ExitCode.USAGE, f"the role {cluster_wide_role} is for the whole cluster: leave out --ledger"
         )
-    numbers = [_resolve_ledger_number(description.ledgers, ledger) for ledger in ledgers] or [ALL_LEDGERS]
+    numbers = [resolve_ledger_number(cluster, ledger) for ledger in ledgers] or [ALL_LEDGERS]
     return [RoleGrant(name=caller, role=role, ledger=ledger_number) for ledger_number in numbers for role in roles]
 
 
@@ -479,14 +465,6 @@ def _require_no_owner_grant(
             )
         if shares_ledger and isinstance(item, RoleGrant):
             click.echo(f"{name} keeps the role {remaining.role} for owner {remaining.owner}", err=True)
-
-
-def _resolve_ledger_number(ledgers: Iterable[Ledger], ledger: str) -> int:
-    for candidate in ledgers:
-        if ledger in (candidate.code, str(candidate.ledger)):
-            return candidate.ledger
-    codes = ", ".join(candidate.code for candidate in ledgers)
-    raise EngineStopped(ExitCode.USAGE, f"the cluster has no ledger {ledger}; it has {codes}")
 
 
 def _change_roles(cluster: ClusterReader, request: ChangeRolesRequest, as_json: bool) -> ChangeRolesResponse:
