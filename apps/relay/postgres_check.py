@@ -48,10 +48,10 @@ REPORTED_MISMATCHES_MAX: Final = 20
 MISSING: Final = "missing"
 PRESENT: Final = "there"
 COMPARED_COLUMNS: Final = tuple(TRANSFER_COLUMN_TYPES)[: len(TRANSFER_COLUMNS)]
-"""The columns of `build_transfer_row`. The later columns can be null in rows that predate them."""
 """The columns of the PostgreSQL `transfers` table that are compared with the engine's events, row by row.
 
-The remaining amounts of reservations are compared as totals per account.
+They are those of `build_transfer_row`, because the later columns can be null in rows that predate them. The remaining
+amounts of reservations are compared as totals per account.
 """
 IMMUTABLE_ACCOUNT_FIELDS: Final = ("reference", "reference_text", "created_at")
 GROUP_INDEX, DEBIT_ACCOUNT_INDEX = COMPARED_COLUMNS.index("group_number"), COMPARED_COLUMNS.index("debit_account")
