@@ -21,7 +21,7 @@ import grpc
 import msgspec
 
 from engine.exit_codes import EngineStopped, ExitCode, require
-from engine.rpc.faults import UNAVAILABLE, CallFailed, fault_from_rpc_error
+from engine.rpc.faults import RESOURCE_EXHAUSTED, UNAVAILABLE, CallFailed, fault_from_rpc_error
 from engine.rpc.groups.group_client import GroupClient
 from engine.rpc.wire.journal import decode_page
 from engine.storage.archive.bucket_paths import BucketFailed
@@ -293,16 +293,21 @@ class JournalCopier:
     async def _mark_time(self, group: int) -> int | str:
         """Request that a group's leader log a time mark, a record after which no record has an earlier timestamp.
 
-        Returns the mark's log index, or an error message if the group is unavailable.
+        Returns the mark's log index, or an error message if the group is unavailable. An overloaded leader gets the
+        request again until the deadline.
         """
         request = MarkTimeRequest(cluster_id=self._cluster_id, group=group).SerializeToString()
-        try:
-            response = await self._clients[group].call(MARK_TIME, request, time.monotonic() + self._deadline_s)
-        except CallFailed as error:
-            if error.fault.code != UNAVAILABLE:
-                raise EngineStopped(ExitCode.REFUSED, str(error)) from error
-            return str(error)
-        return MarkTimeResponse.FromString(response).log_index
+        deadline_s = time.monotonic() + self._deadline_s
+        while True:
+            try:
+                response = await self._clients[group].call(MARK_TIME, request, deadline_s)
+                return MarkTimeResponse.FromString(response).log_index
+            except CallFailed as error:
+                if error.fault.code == UNAVAILABLE:
+                    return str(error)
+                if error.fault.code != RESOURCE_EXHAUSTED or time.monotonic() + 2 * RETRY_PAUSE_S > deadline_s:
+                    raise EngineStopped(ExitCode.REFUSED, str(error)) from error
+            await asyncio.sleep(RETRY_PAUSE_S)
 
     async def _report_backup(self, as_of_ns: int, archive: ArchivePath) -> None:
         """Report the archive and the time that it has reached to every replica, for its metrics and for `erase`."""

@@ -9,6 +9,8 @@ from click.testing import CliRunner, Result
 
 from cli.main import posting_engine
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.rpc.faults import CallFailed, overloaded
+from engine.service.api.journal import JournalServicer
 from postingengine.v1.admin_service_pb2 import MarkTimeRequest
 from tests.support.clusters.running_node import CLUSTER_ID, Node, cluster, identity, running_node, transfer
 
@@ -43,3 +45,19 @@ async def test_backup_fails_if_the_cluster_was_reset_to_an_earlier_state(tmp_pat
         told = await back_up(node, archive)
     assert isinstance(told.exception, EngineStopped) and told.exception.code is ExitCode.CLUSTER_MISMATCH, told
     assert "the cluster was reset to an earlier state, so begin a new archive" in str(told.exception)
+
+
+async def test_backup_waits_for_a_leader_that_is_overloaded_at_first(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    faults, mark_time = [overloaded("too many calls")] * 2, JournalServicer.MarkTime
+
+    async def reject_at_first(*arguments):
+        if faults:
+            raise CallFailed(faults.pop())
+        return await mark_time(*arguments)
+
+    monkeypatch.setattr(JournalServicer, "MarkTime", reject_at_first)
+    async with running_node(cluster(tmp_path)) as node:
+        result = await back_up(node, tmp_path / "archive")
+    assert (result.exit_code, faults) == (0, []), result.output
