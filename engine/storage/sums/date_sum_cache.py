@@ -15,14 +15,14 @@ import numpy.typing as npt
 
 from engine.core.business_days import DAY_NS
 from engine.core.formats.records import CREDIT, DEBIT, FLAGS_WORD, LEDGER_WORD, AccountFlag
-from engine.core.formats.words import LOW_16_MASK, LOW_32_MASK, SHIFT_16, SHIFT_32
+from engine.core.formats.words import LOW_16_MASK, LOW_32_MASK, SHIFT_16
 from engine.core.ledger_state import LedgerState
 from engine.exit_codes import EngineStopped
 from engine.formatting import EARLY_DATE_ORDINAL_MAX
 from engine.storage.environment import seal, unseal
 from engine.storage.files import write_durably
 from engine.storage.journal.journal import Journal
-from engine.storage.sums.day_totals import MovementBatcher
+from engine.storage.sums.day_totals import MovementBatcher, sum_by_key
 from engine.storage.sums.entry_sums import (
     SUM_WORDS,
     ClosedDayArrays,
@@ -143,17 +143,13 @@ class DateSumCache:
         that are not cached yet are read, up to position `end`. Only the first `account_count` accounts are summed.
         """
         with self._lock:
-            cache_file = self._load(journal)
+            cache_file = read_cache_file(self._path, _DateSumFile, journal)
+            if cache_file is None or cache_file.version != CACHE_VERSION:
+                cache_file = _DateSumFile(0, b"", b"", b"")
             accumulator = _DateSumAccumulator(ledger_state, account_count, calendar, cache_file, self._paid_by)
             if accumulator.add_blocks(journal, max(cache_file.end, ledger_state.first_own_position), end):
                 write_cache_file(self._path, accumulator.to_cache_file())
             return accumulator.sums, accumulator.end
-
-    def _load(self, journal: Journal) -> _DateSumFile:
-        cache_file = read_cache_file(self._path, _DateSumFile, journal)
-        return (
-            _DateSumFile(0, b"", b"", b"") if cache_file is None or cache_file.version != CACHE_VERSION else cache_file
-        )
 
 
 class _DateSumAccumulator:
@@ -187,11 +183,8 @@ class _DateSumAccumulator:
 
         Return whether there were any.
         """
-        batcher, extractor, previous_end = (
-            MovementBatcher(self._ledger_state, self._add_movements),
-            MovementExtractor(self._ledger_state),
-            self.end,
-        )
+        batcher = MovementBatcher(self._ledger_state, self._add_movements)
+        extractor, previous_end = MovementExtractor(self._ledger_state), self.end
         last_ns = int(self._calendar.cutoffs_ns[-1])
         for block in read_closed_blocks(journal, self._ledger_state, first, end, last_ns):
             if self._paid_by is None:
@@ -218,10 +211,8 @@ class _DateSumAccumulator:
             self._add_movements(Movements._make(values[is_selected] for values in movements), 0)
 
     def _add_movements(self, movements: Movements, _first: int) -> None:
-        booking_days, value_dates = (
-            self._map_to_business_days(movements.booked_ns),
-            self._map_to_business_days(movements.value_ns),
-        )
+        booking_days = self._map_to_business_days(movements.booked_ns)
+        value_dates = self._map_to_business_days(movements.value_ns)
         is_date = movements.dated & (movements.value_ns % np.uint64(DAY_NS) == 0)
         value_dates[is_date] = movements.value_ns[is_date] // np.uint64(DAY_NS)
         value_dates[movements.value_ns <= np.uint64(EARLY_DATE_ORDINAL_MAX)] = 0
@@ -233,7 +224,7 @@ class _DateSumAccumulator:
                 | value_dates[is_in_closed_days],
                 return_inverse=True,
             )
-            totals = _sum_by_key(movements.amounts[is_in_closed_days], key_indexes.reshape(-1), len(keys))
+            totals = sum_by_key(movements.amounts[is_in_closed_days], key_indexes, len(keys)).tolist()
             for key, total in zip(keys.tolist(), totals, strict=True):
                 self._add_to_key(key >> 40, key >> 20 & 0xFFFFF, key & 0xFFFFF, sign * total)
             for index in np.flatnonzero(~is_in_closed_days).tolist():
@@ -259,24 +250,6 @@ class _DateSumAccumulator:
         day_indexes = np.searchsorted(self._calendar.cutoffs_ns, times_ns)
         dates = np.append(self._calendar.dates, 0).astype(np.uint64)
         return np.where(day_indexes < len(self._calendar.dates), dates[day_indexes], times_ns)
-
-
-def _sum_by_key(amounts: U64s, key_indexes: npt.NDArray[np.intp], count: int) -> list[int]:
-    """Sum the 128-bit `amounts`, shape (n, 2), into `count` totals, where `key_indexes` gives each amount's total.
-
-    The amounts are split into 32-bit pieces, whose sums are exact in floating point.
-    """
-    halves = (
-        amounts[:, 0] & LOW_32_MASK,
-        amounts[:, 0] >> SHIFT_32,
-        amounts[:, 1] & LOW_32_MASK,
-        amounts[:, 1] >> SHIFT_32,
-    )
-    sums = [np.bincount(key_indexes, half, count).astype(np.int64).tolist() for half in halves]
-    return [
-        sum(piece << 32 * piece_index for piece_index, piece in enumerate(piece_sums))
-        for piece_sums in zip(*sums, strict=True)
-    ]
 
 
 def add_cached_sums(

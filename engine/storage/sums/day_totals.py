@@ -257,26 +257,20 @@ class _DayAccumulator:
         table = get_account_rows(ledger_state)  # It also has the accounts that were created during the copy.
         flags = table[:, FLAGS_WORD] >> _FLAGS_SHIFT & LOW_16_MASK
         code = np.where(flags & _TRANSIT_FLAG != 0, _IN_TRANSIT_CODE, table[:, FLAGS_WORD] & LOW_16_MASK)
-        keys, key_indexes = np.unique(
-            (table[:, LEDGER_WORD] & LOW_32_MASK) << _LEDGER_SHIFT | code, return_inverse=True
-        )
-        self._keys, self._key_indexes, self._is_system_account = (
-            keys,
-            key_indexes.reshape(-1),
-            flags & _SYSTEM_ACCOUNT_FLAGS != 0,
-        )
-        copied_keys = self._key_indexes[: accounts.count]
-        self._balances = self._sum_by_key(copied_keys, accounts.posted[:, 2:]) - self._sum_by_key(
-            copied_keys, accounts.posted[:, :2]
-        )
+        keys = (table[:, LEDGER_WORD] & LOW_32_MASK) << _LEDGER_SHIFT | code
+        self._keys, self._key_indexes = np.unique(keys, return_inverse=True)
+        self._is_system_account = flags & _SYSTEM_ACCOUNT_FLAGS != 0
+        copied_keys, key_count = self._key_indexes[: accounts.count], len(self._keys)
+        self._balances = sum_by_key(accounts.posted[:, 2:], copied_keys, key_count)
+        self._balances -= sum_by_key(accounts.posted[:, :2], copied_keys, key_count)
         self._net_after_day, self._net_within_day, self._net_backdated, self._debits, self._credits = (
             0 * self._balances for _ in range(5)
         )
         self._batcher = MovementBatcher(ledger_state, self._add_batch)
         self._untallied_keys: list[npt.NDArray[np.uint64]] = []
         self._counts = Counter[tuple[int, int, int]]()
-        self._late_positions: list[npt.NDArray[np.uint64]] = []
-        self._later_positions: list[npt.NDArray[np.uint64]] = []
+        self._late_positions = [_NO_POSITIONS]
+        self._later_positions = [_NO_POSITIONS]
         self._duplicates = DayDuplicateCounter(window.previous_day.cut_ns, window.day.cut_ns)
 
     def add(self, span: BlockSpan) -> None:
@@ -302,15 +296,11 @@ class _DayAccumulator:
             )
             for index, key in enumerate(self._keys.tolist())
         ]
-        late_positions, later_positions = (
-            np.concatenate([_NO_POSITIONS, *position_arrays])
-            for position_arrays in (self._late_positions, self._later_positions)
-        )
         return GroupDayTotals(
             [line for line in lines if any(line[2:])],
             self._counts,
-            late_positions,
-            later_positions,
+            np.concatenate(self._late_positions),
+            np.concatenate(self._later_positions),
             self._duplicates.total(),
         )
 
@@ -331,9 +321,8 @@ class _DayAccumulator:
         if block.is_reported is not None:
             is_decided[abort_indexes] = block.is_reported[abort_indexes - len(rows)]
             is_decided[abort_indexes] &= extract_outcomes(rows[abort_indexes, LAST_WORD]) != Outcome.WITHDRAWN
-        is_move = (rows[:, DEBIT] == ALL_ONES) & (
-            rows[:, CREDIT] == ALL_ONES
-        )  # Callers never see moves between buckets.
+        # Callers never see moves between buckets.
+        is_move = (rows[:, DEBIT] == ALL_ONES) & (rows[:, CREDIT] == ALL_ONES)
         is_counted = is_decided & is_in_day & ~is_move & ~mask_conditions(rows[:, LAST_WORD])
         packed_keys: npt.NDArray[np.uint64] = (
             rows[is_counted, LEDGER] << SHIFT_32
@@ -346,10 +335,8 @@ class _DayAccumulator:
         """Add one batch of posted transfers to the day's totals, and tally the outcome counts collected so far."""
         window = self._window
         booked_ns, cutoff = movements.booked_ns, np.uint64(window.day.cut_ns)
-        is_in_day, is_after_day = (
-            (booked_ns > np.uint64(window.previous_day.cut_ns)) & (booked_ns <= cutoff),
-            booked_ns > cutoff,
-        )
+        is_in_day = (booked_ns > np.uint64(window.previous_day.cut_ns)) & (booked_ns <= cutoff)
+        is_after_day = booked_ns > cutoff
         is_backdated = (
             is_after_day & (booked_ns <= np.uint64(window.known.cut_ns)) & _is_dated_by(movements, window.day)
         )
@@ -363,12 +350,8 @@ class _DayAccumulator:
         is_customer_transfer = is_in_day & ~(
             self._is_system_account[movements.debited] & self._is_system_account[movements.credited]
         )
-        self._debits += self._sum_by_key(
-            self._key_indexes[movements.debited[is_customer_transfer]], movements.amounts[is_customer_transfer]
-        )
-        self._credits += self._sum_by_key(
-            self._key_indexes[movements.credited[is_customer_transfer]], movements.amounts[is_customer_transfer]
-        )
+        self._debits += self._sum_side(movements, movements.debited, is_customer_transfer)
+        self._credits += self._sum_side(movements, movements.credited, is_customer_transfer)
         self._late_positions.append(positions[is_in_day & _is_dated_by(movements, window.previous_day)])
         self._later_positions.append(positions[is_backdated])
         packed_keys = np.concatenate([_NO_POSITIONS, *self._untallied_keys])
@@ -387,26 +370,27 @@ class _DayAccumulator:
 
         The masks `debit_mask` and `credit_mask` select the transfers whose debit and whose credit count.
         """
-        credit_totals = self._sum_by_key(
-            self._key_indexes[movements.credited[credit_mask]], movements.amounts[credit_mask]
-        )
-        net_change: TotalsByKey = credit_totals - self._sum_by_key(
-            self._key_indexes[movements.debited[debit_mask]], movements.amounts[debit_mask]
-        )
+        net_change = self._sum_side(movements, movements.credited, credit_mask)
+        net_change -= self._sum_side(movements, movements.debited, debit_mask)
         return net_change
 
-    def _sum_by_key(self, key_indexes: npt.NDArray[np.int64], amounts: Words) -> TotalsByKey:
-        """Sum the 128-bit `amounts`, shape (n, 2), by ledger and account code.
+    def _sum_side(self, movements: Movements, side: npt.NDArray[np.uint32], mask: npt.NDArray[np.bool_]) -> TotalsByKey:
+        """Sum the amounts that `mask` selects, by the ledger and account code of the account rows in `side`."""
+        return sum_by_key(movements.amounts[mask], self._key_indexes[side[mask]], len(self._keys))
 
-        The amounts are added in 32-bit pieces, so that no carry is lost.
-        """
-        totals: TotalsByKey = np.zeros(len(self._keys), np.object_)
-        for word in range(2):
-            for half, values in enumerate((amounts[:, word] & LOW_32_MASK, amounts[:, word] >> SHIFT_32)):
-                sums = np.zeros(len(self._keys), np.uint64)
-                np.add.at(sums, key_indexes, values)
-                totals += sums.astype(np.object_) * (1 << (64 * word + 32 * half))
-        return totals
+
+def sum_by_key(amounts: Words, key_indexes: npt.NDArray[np.intp], count: int) -> TotalsByKey:
+    """Sum the 128-bit `amounts`, shape (n, 2), into `count` totals, where `key_indexes` gives each amount's total.
+
+    The amounts are added in 32-bit pieces, so that no carry is lost.
+    """
+    totals: TotalsByKey = np.zeros(count, np.object_)
+    for word in range(2):
+        for half, values in enumerate((amounts[:, word] & LOW_32_MASK, amounts[:, word] >> SHIFT_32)):
+            sums = np.zeros(count, np.uint64)
+            np.add.at(sums, key_indexes, values)
+            totals += sums.astype(np.object_) * (1 << (64 * word + 32 * half))
+    return totals
 
 
 def _is_dated_by(movements: Movements, day: ClosedDay) -> npt.NDArray[np.bool_]:
