@@ -132,9 +132,7 @@ class DependentFinder:
         hashes = np.sort(hash_ids(original_ids, self._ledger_state.hash_seed ^ ORIGINAL_SALT) & HASH_MASK)
         hashes, matches = hashes[np.append(True, hashes[1:] != hashes[:-1])], list[U64Array]()
         for run in chain(self._snapshot.runs.select(lambda run: run.end_position > first_position), [None]):
-            run_position, words, _ = self.read_entries(run)
-            indexes = self._snapshot.find_search_entries(hashes) if run is None else _find_in_run(words, hashes)
-            matches.append(_positions(words[indexes], run_position))
+            matches.append(self.find_rows(run, hashes).positions)
         positions = np.concatenate(matches)
         positions = np.sort(positions[(positions >= np.uint64(first_position)) & (positions < np.uint64(end_position))])
         if not len(positions):
@@ -150,9 +148,8 @@ class DependentFinder:
         """
         first_position, words, times = self.read_entries(run)
         is_selected = (words & ONE == 0) & (times >= np.uint64(from_ns)) & (times <= np.uint64(until_ns))
-        return IndexedRows(_positions(words[is_selected], first_position), times[is_selected]).in_time_order(), len(
-            words
-        )
+        rows = IndexedRows(_positions(words[is_selected], first_position), times[is_selected])
+        return rows.in_time_order(), len(words)
 
     def select_reported(self, rows: Words, positions: U64Array, substituted_groups: Collection[int]) -> Mask:
         """Return which rows, shape (n, 16), are decided dependent transfers without a reference, reported here.
@@ -194,18 +191,20 @@ class DependentFinder:
         runs = self._snapshot.runs
         if len(term_hashes) * (len(runs) - runs.count_before(is_wanted)) > WALKED_LOOKUPS_MAX:
             return None
-        found, count = [_NO_ROWS], 0
+        parts, count = [_NO_ROWS], 0
         for run in chain(runs.select(is_wanted), [None]):
-            run_position, words, times = self.read_entries(run)
-            indexes = (
-                self._snapshot.find_search_entries(term_hashes) if run is None else _find_in_run(words, term_hashes)
-            )
-            count += len(indexes)
+            if len((rows := self.find_rows(run, term_hashes)).positions):
+                parts.append(rows)
+                count += len(rows.positions)
             if count > WALKED_ROWS_MAX:
                 return None
-            if len(indexes):
-                found.append(IndexedRows(_positions(words[indexes], run_position), times[indexes]))
-        return _concatenate(found)
+        return _concatenate(parts)
+
+    def find_rows(self, run: ViewRunInfo | None, term_hashes: U64Array) -> IndexedRows:
+        """Return the rows that a run, or the tail, lists under the sorted `term_hashes`, which must not be empty."""
+        first_position, words, times = self.read_entries(run)
+        indexes = self._snapshot.find_search_entries(term_hashes) if run is None else _find_in_run(words, term_hashes)
+        return IndexedRows(_positions(words[indexes], first_position), times[indexes]) if len(indexes) else _NO_ROWS
 
     def read_entries(self, run: ViewRunInfo | None) -> tuple[int, U64Array, U64Array]:
         """Return the first journal position of a run, or of the tail, with its index entries and their times."""

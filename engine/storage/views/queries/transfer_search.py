@@ -58,7 +58,6 @@ from engine.storage.views.index.search_index import (
     HASH_MASK,
     ORIGINAL_SALT,
     REFERENCE_SALT,
-    concatenate_ranges,
     find_term_slice,
     hash_search_term,
 )
@@ -77,7 +76,7 @@ TRANSFER_KINDS: Final = frozenset((Kind.POST, Kind.RESERVE, *DEPENDENT_KINDS))
 _RowSelector: TypeAlias = Callable[[Words, U64Array], npt.NDArray[np.bool_]]
 """A function that selects among journal rows, shape (n, 16), given the rows and their positions."""
 
-_SEARCH_INDEX_SECTION: Final = RunSection.MENTIONS
+_NO_ROWS: Final = np.empty((0, RECORD_WORDS), np.uint64)
 
 
 class TransferSearchQuery(NamedTuple):
@@ -378,30 +377,16 @@ class TransferSearcher:
         `limit`.
         """
         if not terms:
-            return np.empty((0, RECORD_WORDS), np.uint64)
+            return _NO_ROWS
         hashes = hash_ids(np.frombuffer(b"".join(terms), np.uint64).reshape(-1, 2), self._ledger_state.hash_seed ^ salt)
         hashes, position_arrays, count = np.unique(hashes & HASH_MASK), list[U64Array](), 0
         for segment in iterate_segments(self._snapshot, 0, to_ns - 1, newest_first=False):
-            if segment.run is None:
-                first_position, (words, times) = self._snapshot.tail_position, self._snapshot.search_entries
-                selected_indexes = self._snapshot.find_search_entries(hashes)
-            else:
-                first_position, sections = segment.run.first_position, self._reader.sections(segment.run)
-                words, times = sections[_SEARCH_INDEX_SECTION], sections[RunSection.MENTION_TIMES]
-                selected_indexes = concatenate_ranges(
-                    np.searchsorted(words, hashes), np.searchsorted(words, hashes | LOW_32_MASK, "right")
-                )
-            selected_indexes = selected_indexes[times[selected_indexes] < np.uint64(to_ns)]
-            if len(selected_indexes):
-                position_arrays.append(((words[selected_indexes] & LOW_32_MASK) >> ONE) + np.uint64(first_position))
-            count += len(selected_indexes)
+            positions, times = self._dependent_finder.find_rows(segment.run, hashes)
+            position_arrays.append(positions[times < np.uint64(to_ns)])
+            count += len(position_arrays[-1])
             if count > limit:
                 return None
-        return (
-            self._journal.rows_at(np.unique(np.concatenate(position_arrays)))
-            if count
-            else self.find_indexed_rows([], salt, 0, 0)
-        )
+        return self._journal.rows_at(np.unique(np.concatenate(position_arrays))) if count else _NO_ROWS
 
     # Candidate lists.
 
@@ -425,13 +410,13 @@ class TransferSearcher:
         self, run: ViewRunInfo | None, term_hash: np.uint64, *, only_reported_here: bool = False
     ) -> _CandidateList:
         if run is None:
-            first_position, (words, times) = (
-                self._snapshot.tail_position,
-                self._snapshot.search_entries.select(self._snapshot.find_search_entries(np.array([term_hash]))),
+            first_position = self._snapshot.tail_position
+            words, times = self._snapshot.search_entries.select(
+                self._snapshot.find_search_entries(np.array([term_hash]))
             )
         else:
             sections, first_position = self._reader.sections(run), run.first_position
-            words = sections[_SEARCH_INDEX_SECTION]
+            words = sections[RunSection.MENTIONS]
             term_slice = find_term_slice(words, term_hash)
             if term_slice.start == term_slice.stop:
                 return _NO_CANDIDATES
@@ -504,15 +489,10 @@ class _PageCollector:
         """
         examined_count, size, total = 0, count, len(candidates.positions)
         matched_count = 0
-        while examined_count < total and matched_count < count:
-            if examined_count >= EXAMINED_ROWS_MAX:
-                return
+        while examined_count < min(total, EXAMINED_ROWS_MAX) and matched_count < count:
             size = min(size, total - examined_count)
-            batch = (
-                candidates.sublist(total - examined_count - size, total - examined_count)
-                if self._newest_first
-                else candidates.sublist(examined_count, examined_count + size)
-            )
+            first = total - examined_count - size if self._newest_first else examined_count
+            batch = candidates.sublist(first, first + size)
             stored_rows = self._texts.hide_redacted(self._journal.rows_at(batch.positions))
             if batch.times is not None:
                 stored_rows[:, TIMESTAMP] = batch.times
@@ -528,11 +508,9 @@ class _PageCollector:
             selected_indexes = np.flatnonzero(matches)
             self._rows = np.concatenate((self._rows, rows[selected_indexes]))
             self._positions = np.concatenate((self._positions, batch.positions[selected_indexes]))
-            examined_count, matched_count, self._examined_rows = (
-                examined_count + size,
-                matched_count + len(selected_indexes),
-                self._examined_rows + size,
-            )
+            examined_count += size
+            matched_count += len(selected_indexes)
+            self._examined_rows += size
             last_index = 0 if self._newest_first else -1
             if examined_count >= EXAMINED_ROWS_MAX and examined_count < total:
                 self._limit_scan((int(rows[last_index, TIMESTAMP]), int(batch.positions[last_index])))
