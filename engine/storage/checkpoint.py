@@ -106,15 +106,12 @@ class LedgerStateCopy:
             new_accounts = new_accounts[:chunks]
             self._copy(ledger_state, new_accounts, new_reservations[: chunks - len(new_accounts)])
             return False
-        dirty_count = len(accounts) + len(reservations)
-        if (
-            chunks is not None
-            and dirty_count > chunks * RECOPIES_PER_FIRST_COPY
-            and self._spend_incremental_step(dirty_count, chunks)
-        ):
-            accounts = accounts[: chunks * RECOPIES_PER_FIRST_COPY]
-            self._copy(ledger_state, accounts, reservations[: chunks * RECOPIES_PER_FIRST_COPY - len(accounts)])
-            return False
+        if chunks is not None:
+            dirty_count, recopies_max = len(accounts) + len(reservations), chunks * RECOPIES_PER_FIRST_COPY
+            if dirty_count > recopies_max and self._spend_incremental_step(dirty_count, recopies_max):
+                accounts = accounts[:recopies_max]
+                self._copy(ledger_state, accounts, reservations[: recopies_max - len(accounts)])
+                return False
         self._copy(ledger_state, accounts, reservations)
         return True
 
@@ -132,12 +129,12 @@ class LedgerStateCopy:
         ]
         return CopiedRows(accounts, reservations, self._limits)
 
-    def _spend_incremental_step(self, dirty_count: int, chunks: int) -> bool:
+    def _spend_incremental_step(self, dirty_count: int, recopies_max: int) -> bool:
         """Count one round of copying against the checkpoint's budget, and return whether copying may stay
         incremental.
         """
         if self._steps_left is None:
-            self._steps_left = EXTRA_COPY_STEPS + 2 * dirty_count // (chunks * RECOPIES_PER_FIRST_COPY)
+            self._steps_left = EXTRA_COPY_STEPS + 2 * dirty_count // recopies_max
         self._steps_left -= 1
         return self._steps_left >= 0
 
@@ -287,16 +284,10 @@ class Checkpoints:
                 control_words.append(controls[: CONTROL_WORDS * len(find_controlled_accounts(accounts))].copy())
         # Read the chunks again, because keeping them would double the memory, which the heap may never release.
         chunks = (accounts for accounts, _ in self._read_account_chunks())
-        reservation_chunks = [
-            self._read_chunk(RESERVATIONS_SECTION, chunk_index, manifest.generation)
-            for chunk_index in range(manifest.reservation_chunks)
-        ]
-        transaction_chunks = [
-            self._read_chunk(TRANSACTIONS_SECTION, chunk_index, manifest.generation)
-            for chunk_index in range(manifest.chain_chunks)
-        ]
+        reservations = self._read_section(RESERVATIONS_SECTION, manifest.reservation_chunks)
+        transactions = self._read_section(TRANSACTIONS_SECTION, manifest.chain_chunks)
         scalars = LedgerScalars(manifest.account_count, manifest.last_timestamp_ns, manifest.next_position)
-        tables = chunks, _concatenate_chunks(reservation_chunks), _concatenate_chunks(transaction_chunks)
+        tables = chunks, reservations, transactions
         cutover_positions = find_cutover_positions(self._store.journal, manifest.settings)
         ledger_state = LedgerState.restore(
             role.group,
@@ -308,11 +299,9 @@ class Checkpoints:
             velocity_rows=velocity_rows,
             control_rows=np.concatenate(control_words),
         )
-        ledger_state.cursors, ledger_state.pending_cutover, ledger_state.day_ends = (
-            manifest.places,
-            manifest.awaited,
-            manifest.day_ends,
-        )
+        ledger_state.cursors = manifest.places
+        ledger_state.pending_cutover = manifest.awaited
+        ledger_state.day_ends = manifest.day_ends
         ledger_state.zones, ledger_state.proposals = manifest.zones, manifest.proposals
         ledger_state.ids_always_unique = were_ids_always_unique(self._store.journal, manifest.settings)
         ledger_state.was_restored = was_restored(self._store.journal, manifest.settings)
@@ -320,7 +309,7 @@ class Checkpoints:
 
     def check_all_balances(self, ledger_state: LedgerState) -> None:
         """Sum all accounts, and raise `BalancesDamaged` unless they balance. Call this before the first checkpoint."""
-        self._sum_chunks(ledger_state, range(-(-ledger_state.account_count // CHUNK_ROWS)))
+        self._sum_chunks(ledger_state, range(_count_account_chunks(ledger_state)))
         self._sums.require_even(ledger_state.next_position)
 
     def check_balances(self, ledger_state: LedgerState) -> None:
@@ -331,7 +320,7 @@ class Checkpoints:
         """
         if self.in_progress:
             return
-        chunk_count = -(-ledger_state.account_count // CHUNK_ROWS)
+        chunk_count = _count_account_chunks(ledger_state)
         changed = np.flatnonzero(ledger_state.tables.dirty_accounts[:chunk_count] == 1)
         selected = set(changed[:CHUNKS_SUMMED_PER_SAVE].tolist())
         while len(selected) < min(CHUNKS_SUMMED_PER_SAVE, chunk_count):
@@ -399,7 +388,7 @@ class Checkpoints:
     def _finish_copy(self, copy: LedgerStateCopy, ledger_state: LedgerState, head: JournalHead) -> _CopiedCheckpoint:
         rows, generation = copy.rows(ledger_state), self.manifest.generation + 1
         chunk_generations = list(self.manifest.account_chunks)
-        chunk_generations += [generation] * (-(-ledger_state.account_count // CHUNK_ROWS) - len(chunk_generations))
+        chunk_generations += [generation] * (_count_account_chunks(ledger_state) - len(chunk_generations))
         for chunk in rows.accounts:
             chunk_generations[chunk] = generation
         transaction_chunks = _split_into_chunks(ledger_state.open_transactions())
@@ -418,14 +407,8 @@ class Checkpoints:
             _Chunk(ACCOUNTS_SECTION, chunk_index, chunk_rows, rows.limits[chunk_index])
             for chunk_index, chunk_rows in rows.accounts.items()
         ]
-        chunks += [
-            _Chunk(RESERVATIONS_SECTION, chunk_index, chunk_rows)
-            for chunk_index, chunk_rows in enumerate(rows.reservations)
-        ]
-        chunks += [
-            _Chunk(TRANSACTIONS_SECTION, chunk_index, chunk_rows)
-            for chunk_index, chunk_rows in enumerate(transaction_chunks)
-        ]
+        for section, parts in ((RESERVATIONS_SECTION, rows.reservations), (TRANSACTIONS_SECTION, transaction_chunks)):
+            chunks += (_Chunk(section, number, part) for number, part in enumerate(parts))
         manifest = CheckpointManifest(
             generation,
             head.log_index,
@@ -472,25 +455,20 @@ class Checkpoints:
         transaction.put(MANIFEST_KEY, seal(new_manifest), db=self._store.state)
         self.manifest, self._next_manifest = new_manifest, None
 
-    def _list_chunk_keys(self, manifest: CheckpointManifest) -> list[bytes]:
-        accounts = [
-            KEY.pack(ACCOUNTS_SECTION, chunk_index, generation)
-            for chunk_index, generation in enumerate(manifest.account_chunks)
-        ]
-        generation = manifest.generation
-        sections = ((RESERVATIONS_SECTION, manifest.reservation_chunks), (TRANSACTIONS_SECTION, manifest.chain_chunks))
-        return accounts + [
-            KEY.pack(section, chunk_index, generation) for section, count in sections for chunk_index in range(count)
-        ]
+    def _list_chunk_keys(self, manifest: CheckpointManifest) -> Iterator[bytes]:
+        for number, generation in enumerate(manifest.account_chunks):
+            yield KEY.pack(ACCOUNTS_SECTION, number, generation)
+        for number in range(manifest.reservation_chunks):
+            yield KEY.pack(RESERVATIONS_SECTION, number, manifest.generation)
+        for number in range(manifest.chain_chunks):
+            yield KEY.pack(TRANSACTIONS_SECTION, number, manifest.generation)
 
     def _read_manifest(self) -> CheckpointManifest:
         with self._store.environment.begin() as transaction:
             sealed_manifest = transaction.get(MANIFEST_KEY, db=self._store.state)
-        return (
-            CheckpointManifest()
-            if sealed_manifest is None
-            else unseal(sealed_manifest, CheckpointManifest, self._store.folder)
-        )
+        if sealed_manifest is None:
+            return CheckpointManifest()
+        return unseal(sealed_manifest, CheckpointManifest, self._store.folder)
 
     def _read_account_chunks(self) -> Iterator[tuple[Words, Words]]:
         """Yield the accounts of each chunk, and the rows of velocity limits and controls that follow them."""
@@ -498,6 +476,11 @@ class Checkpoints:
             chunk = self._read_chunk(ACCOUNTS_SECTION, number, generation)
             count = min(CHUNK_ROWS, self.manifest.account_count - number * CHUNK_ROWS)
             yield chunk[:count], chunk[count:]
+
+    def _read_section(self, section: bytes, chunk_count: int) -> Words:
+        """Return all rows of a section that every checkpoint writes completely."""
+        chunks = [self._read_chunk(section, number, self.manifest.generation) for number in range(chunk_count)]
+        return np.concatenate(chunks) if chunks else np.empty((0, RECORD_WORDS), np.uint64)
 
     def _read_chunk(self, section: bytes, number: int, generation: int) -> Words:
         with self._store.environment.begin(db=self._database, buffers=True) as transaction:
@@ -517,8 +500,8 @@ def delete_checkpoint(store: Store) -> None:
         transaction.drop(store.environment.open_db(DATABASE, txn=transaction), delete=False)
 
 
-def _concatenate_chunks(chunks: list[Words]) -> Words:
-    return np.concatenate(chunks) if chunks else np.empty((0, RECORD_WORDS), np.uint64)
+def _count_account_chunks(ledger_state: LedgerState) -> int:
+    return -(-ledger_state.account_count // CHUNK_ROWS)
 
 
 def _split_into_chunks(rows: Words) -> list[Words]:
