@@ -208,7 +208,7 @@ class RecordApplier:
         block = PendingBlock(log_index, term, preamble, result.extra, result, staged.buffer, None, lookup, later_steps)
         if responds and (not have_all_changed or _EXPIRE in kinds):
             self._writer.append(block)  # The responses are completed from the journal.
-            responses = self.responder.complete_responses(steps, record.rows, result.responses, result.changed, kinds)
+            responses = self.responder.complete_responses(steps, record.rows, result.responses, result.changed)
             self.report_retried_steps(steps, responses, log_index)
             return responses
         self.pending_block = block

@@ -43,15 +43,6 @@ LONG_CHAIN_LEGS_PER_CALL_MAX: Final = 2 * CHAIN_LEGS_MAX
 """The most legs of long chains that one set of responses reports beyond the legs of the steps' own transactions."""
 
 
-def are_responses_complete(has_changed: npt.NDArray[np.bool_], kinds: frozenset[int]) -> bool:
-    """Return whether the kernel's responses to a batch of two-phase commit steps are final without reading the store.
-
-    They are final if each of the `s` steps changed its transaction's state (`has_changed`, shape (s,)) and `kinds`
-    has no EXPIRE. The response to an EXPIRE reports what remains of a reservation.
-    """
-    return Step.EXPIRE not in kinds and bool(has_changed.all())
-
-
 class StoredStateResponder:
     """Builds responses to two-phase commit requests from stored transaction states. Use it only on the apply thread."""
 
@@ -79,20 +70,13 @@ class StoredStateResponder:
         return self._state_reader.find_first_positions(ids, include_withdrawn=True).astype(np.uint64)  # -1: NO_POSITION
 
     def complete_responses(
-        self,
-        steps: npt.NDArray[np.void],
-        rows: Words,
-        responses: StepResponses,
-        has_changed: npt.NDArray[np.bool_],
-        kinds: frozenset[int],
+        self, steps: npt.NDArray[np.void], rows: Words, responses: StepResponses, has_changed: npt.NDArray[np.bool_]
     ) -> StepResponses:
         """Fill in, from stored state, the responses to two-phase commit steps that changed nothing or that are EXPIREs.
 
-        `has_changed` has one element per step, and `kinds` is the set of step kinds in the log record. The kernel's
-        response to such a step holds the journal position of the transaction to report.
+        `has_changed` has one element per step. The kernel's response to such a step holds the journal position of the
+        transaction to report. The response to an EXPIRE reports what remains of a reservation.
         """
-        if are_responses_complete(has_changed, kinds):
-            return responses
         # These responses are final, whatever is stored.
         is_final = (responses.entries["flags"] & (SHORT | IN_DOUBT)) != 0
         incomplete_indexes = np.flatnonzero(~(has_changed | is_final) | (steps["step"] == Step.EXPIRE))

@@ -464,7 +464,8 @@ class IdempotencyIndex:
 
     def read_adjustments(self, ids: Words) -> Adjustments:
         """Return the combined effect of the adjustments of each reservation in `ids`, shape (n, 2)."""
-        return _decode_adjustments(self._sum_entries(ids, key_shifts=2))
+        sums = self._sum_entries(ids, key_shifts=2)
+        return Adjustments(sums[:, 5] != 0, sums[:, 3:5], sums[:, 5] >> POSITION_SHIFT)
 
     def find_dependent_entries(self, ids: Words, keys: npt.NDArray[np.uint64]) -> IndexMatches:
         """Return the `FOLLOWED` entries under `keys`, which belong to `ids`, shape (n, 2). Ids can share a key."""
@@ -591,10 +592,6 @@ class IdempotencyIndex:
         if len(self._scratch[family]) < row_count:
             self._scratch[family] = np.empty((2 * row_count, ENTRY_WORDS[family]), np.uint64)
         return self._scratch[family]
-
-
-def _decode_adjustments(sums: Words) -> Adjustments:
-    return Adjustments(sums[:, 5] != 0, sums[:, 3:5], sums[:, 5] >> POSITION_SHIFT)
 
 
 def _repeat_scope(scope: int | np.uint8, count: int) -> npt.NDArray[np.uint8]:
