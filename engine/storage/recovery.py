@@ -27,6 +27,7 @@ from engine.storage.cold.id_matches import mask_stored_ids
 from engine.storage.environment import build_damaged_error, check_pages, translate_storage_errors, write_transaction
 from engine.storage.folder import DataFolder
 from engine.storage.ids.index import IdempotencyIndex, IdIndexLimits, IdSearch, IndexMatches
+from engine.storage.journal.head import head_after_block
 from engine.storage.journal.journal import Journal, JournalHead, Spans, StoreOrigin, write_head
 from engine.storage.journal.rows import RECENT_ROWS, RecentBlocks
 from engine.storage.migrations import migrate_store, migrate_views
@@ -237,11 +238,7 @@ def _read_verified_head(store: Store) -> JournalHead:
     matches, this raises `EngineStopped(DATA_DAMAGED)`.
     """
     head, last_header = store.head(), store.journal.last_header()
-    expected_head = (
-        JournalHead()
-        if last_header is None
-        else JournalHead(last_header.log_index, last_header.term, last_header.end_position, last_header.hash)
-    )
+    expected_head = JournalHead() if last_header is None else head_after_block(last_header)
     if expected_head == head:
         return head
     message = f"the journal ends at log index {expected_head.log_index}, but the store's metadata says {head.log_index}"

@@ -18,6 +18,7 @@ from engine.storage.checkpoint import CHUNKS_COPIED_PER_SAVE, Checkpoints
 from engine.storage.environment import write_transaction
 from engine.storage.ids.stored_runs import PendingRunWrites
 from engine.storage.journal.block import decode_header
+from engine.storage.journal.head import head_after_block
 from engine.storage.journal.journal import JournalHead, write_head
 from engine.storage.journal.rows import PackedBlock
 from engine.storage.store import Store
@@ -127,7 +128,7 @@ class Saver:
             require_invariant(first.previous_hash == end.hash, "a save continues the journal's hash chain (I14)")
             require_invariant(first.first_position == end.next_position, "a save leaves no gap in the journal (I14)")
             require_invariant(first.log_index > end.log_index, "a log record is saved once (I2)")
-            end = JournalHead(last.log_index, last.term, last.end_position, last.hash)
+            end = head_after_block(last)
         require_invariant(end == head, "a save holds every applied record (I2)")
 
     def _complete(self, batch: SaveBatch) -> None:

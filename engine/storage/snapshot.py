@@ -90,45 +90,34 @@ def write_snapshot(
     SYNC_FAILED, or FAILED once `is_wanted` returns false, and then leaves no file.
     """
     temporary_path = path.with_name(path.name + ".new")
+    # Compacting omits the pages that cold history has freed.
+    copy_store = partial(store.environment.copyfd, compact=store.cold.hot_start.position > 0)
     try:
-        return _write_file(store, identity, path, temporary_path, is_wanted, copy_views)
+        with translate_storage_errors(path), temporary_path.open("wb") as file:
+            digest = _copy_and_hash(copy_store, file, blake3(), is_wanted)
+            store_bytes = file.tell()
+            if copy_views is not None:
+                try:
+                    digest = _copy_and_hash(copy_views, file, digest.copy(), is_wanted)
+                except lmdb.Error as error:
+                    LOG.warning(
+                        "the snapshot has no read models for statements and searches (%s), so its receiver will "
+                        "rebuild them",
+                        error,
+                    )
+                    file.truncate(file.seek(store_bytes))
+            file.flush()
+            data_bytes, views_bytes = file.tell(), file.tell() - store_bytes
+            head = _read_copied_head(temporary_path)
+            trailer = _pack_trailer(identity, head, data_bytes, digest.digest(), views_bytes)
+            file.write(trailer)
+            file.flush()
+            sync_descriptor(file.fileno(), temporary_path)
+        temporary_path.replace(path)
+        sync_folder(path.parent)
     except BaseException:
         temporary_path.unlink(missing_ok=True)
         raise
-
-
-def _write_file(
-    store: Store,
-    identity: FolderIdentity,
-    path: Path,
-    temporary_path: Path,
-    is_wanted: Callable[[], bool],
-    copy_views: CopyEnvironment | None,
-) -> SnapshotInfo:
-    # Compacting omits the pages that cold history has freed.
-    copy_store = partial(store.environment.copyfd, compact=store.cold.hot_start.position > 0)
-    with translate_storage_errors(path), temporary_path.open("wb") as file:
-        digest = _copy_and_hash(copy_store, file, blake3(), is_wanted)
-        store_bytes = file.tell()
-        if copy_views is not None:
-            try:
-                digest = _copy_and_hash(copy_views, file, digest.copy(), is_wanted)
-            except lmdb.Error as error:
-                LOG.warning(
-                    "the snapshot has no read models for statements and searches (%s), so its receiver will rebuild "
-                    "them",
-                    error,
-                )
-                file.truncate(file.seek(store_bytes))
-        file.flush()
-        data_bytes, views_bytes = file.tell(), file.tell() - store_bytes
-        head = _read_copied_head(temporary_path)
-        trailer = _pack_trailer(identity, head, data_bytes, digest.digest(), views_bytes)
-        file.write(trailer)
-        file.flush()
-        sync_descriptor(file.fileno(), temporary_path)
-    temporary_path.replace(path)
-    sync_folder(path.parent)
     data_digest = digest.digest()
     return SnapshotInfo(
         identity.cluster_id, identity.group, head, data_bytes, data_digest, digest.update(trailer).digest(), views_bytes
@@ -172,10 +161,7 @@ def check_snapshot_journal(path: Path, is_wanted: Callable[[], bool] = lambda: T
 
     Call `check_snapshot` first. Stops once `is_wanted` returns false. Raises `EngineStopped(DATA_DAMAGED)`.
     """
-    with (
-        translate_storage_errors(path),
-        lmdb.open(str(path), subdir=False, readonly=True, lock=False, max_dbs=DATABASES_MAX) as environment,
-    ):
+    with translate_storage_errors(path), _open_copy(path) as environment:
         journal, cursor = Journal(environment, path), ScrubCursor(0)
         try:
             while not cursor.is_end and is_wanted():
@@ -320,14 +306,15 @@ def _copy_and_hash(copy: CopyEnvironment, file: IO[bytes], digest: blake3, is_wa
     return digest
 
 
+def _open_copy(data_file: Path) -> lmdb.Environment:
+    return lmdb.open(str(data_file), subdir=False, readonly=True, lock=False, max_dbs=DATABASES_MAX)
+
+
 def _read_copied_head(data_file: Path) -> JournalHead:
     """Read where the journal ends in a copied LMDB data file, because the live store may have advanced since
     the copy.
     """
-    with (
-        lmdb.open(str(data_file), subdir=False, readonly=True, lock=False, max_dbs=DATABASES_MAX) as environment,
-        environment.begin() as transaction,
-    ):
+    with _open_copy(data_file) as environment, environment.begin() as transaction:
         return read_head(transaction, environment.open_db(STATE_DATABASE, txn=transaction, create=False))
 
 

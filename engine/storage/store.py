@@ -46,6 +46,7 @@ from engine.storage.erasure.used_trees import UsedTrees
 from engine.storage.ids.run_store import IdRunStore
 from engine.storage.journal.block import EXTRA_SIZE_BYTES, HEADER_BYTES, NO_EXTRA
 from engine.storage.journal.block_span import BlockSpan, join_blocks
+from engine.storage.journal.head import head_after_block
 from engine.storage.journal.journal import (
     Journal,
     JournalHead,
@@ -290,8 +291,7 @@ class Store:
         """Write verified blocks that no state machine has applied to this store, in one synced transaction."""
         for span in spans:
             self._note_archived(span)
-        last = spans[-1].last_header if spans else None
-        head = self.head() if last is None else JournalHead(last.log_index, last.term, last.end_position, last.hash)
+        head = head_after_block(spans[-1].last_header) if spans else self.head()
         self.begin_save()
         with write_transaction(self.environment, self.folder) as transaction:
             self.append(transaction, [block for span in spans for block in span.packed_blocks()], spans)
@@ -345,12 +345,12 @@ class Store:
         to replace it reports its last known usage.
         """
         used_bytes, free_bytes = self._map_bytes_used(), disk_bytes_free(self.folder)
-        return StoreSpace(
-            used_bytes,
-            self.map_bytes_max,
-            free_bytes,
-            self._describe_shortage(used_bytes, free_bytes, disk_bytes_spare),
-        )
+        shortage = None
+        if self.map_bytes_max - used_bytes < self._map_bytes_spare:
+            shortage = f"the map of {self.folder} is nearly full: raise `store_map_bytes_max` and restart"
+        elif free_bytes < disk_bytes_spare:
+            shortage = f"the disk of {self.folder} is nearly full: free some space"
+        return StoreSpace(used_bytes, self.map_bytes_max, free_bytes, shortage)
 
     @property
     def is_map_nearly_full(self) -> bool:
@@ -378,10 +378,3 @@ class Store:
             if not self._is_closed:
                 self._last_map_bytes_used = (self.environment.info()["last_pgno"] + 1) * self._page_bytes
             return self._last_map_bytes_used
-
-    def _describe_shortage(self, map_bytes_used: int, disk_bytes_free: int, disk_bytes_spare: int) -> str | None:
-        if self.map_bytes_max - map_bytes_used < self._map_bytes_spare:
-            return f"the map of {self.folder} is nearly full: raise `store_map_bytes_max` and restart"
-        if disk_bytes_free < disk_bytes_spare:
-            return f"the disk of {self.folder} is nearly full: free some space"
-        return None

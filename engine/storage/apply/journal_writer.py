@@ -19,6 +19,7 @@ from engine.storage.journal.block import (
     encode_small_block,
 )
 from engine.storage.journal.block_span import BlockSpan
+from engine.storage.journal.head import head_after_block
 from engine.storage.journal.journal import JournalHead
 from engine.storage.journal.rows import PackedBlock
 
@@ -109,8 +110,7 @@ class JournalWriter:
         for block, row_count in zip(span.packed_blocks(), span.row_counts.tolist(), strict=True):
             self._recent.append(block, row_count)
         self.unsaved_bytes += len(span.data)
-        last = span.last_header
-        self.head = JournalHead(last.log_index, last.term, last.end_position, last.hash)
+        self.head = head_after_block(span.last_header)
         self._ids.add_span(span)
         self._checker = RecordChecker(self._ledger_state)
 

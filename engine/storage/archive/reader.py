@@ -18,6 +18,7 @@ from engine.storage.archive.tail import read_tail
 from engine.storage.erasure.used_trees import list_used_trees
 from engine.storage.journal.block import BlockDamaged, BlockHeader
 from engine.storage.journal.block_span import SPAN_BYTES, BlockSpan, scan_blocks, verify_span
+from engine.storage.journal.head import head_after_block
 from engine.storage.journal.journal import JournalHead
 
 _END_OF_TIME_NS: Final = (1 << 63) - 1
@@ -108,11 +109,6 @@ def verify_next_span(span: BlockSpan, previous_head: JournalHead, location: obje
             yield intact
     except BlockDamaged as error:
         raise _build_damaged_error(location, previous_head, str(error)) from error
-
-
-def head_after_block(header: BlockHeader) -> JournalHead:
-    """Return the log index, term, position and hash at the end of a journal whose last block has this header."""
-    return JournalHead(header.log_index, header.term, header.end_position, header.hash)
 
 
 def _read_span(path: ArchivePath, offset: int, part: BlockFile, previous_head: JournalHead) -> tuple[BlockSpan, int]:

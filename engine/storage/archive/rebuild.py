@@ -49,6 +49,10 @@ def _open_machine(folder: DataFolder, group: int, limits: StoreLimits, advance: 
     return machine
 
 
+def _open_store(folder: DataFolder, limits: StoreLimits) -> Store:
+    return Store(folder.store, map_bytes_max=limits.map_bytes_max, cold_storage=limits.cold_storage)
+
+
 def rebuild_store(
     folder: DataFolder,
     group: int,
@@ -82,7 +86,7 @@ def rebuild_store(
 
 def _write_portion(folder: DataFolder, spans: Iterator[BlockSpan], limits: StoreLimits, advance: Advance) -> bool:
     """Write up to `REBUILD_PORTION_BYTES` of blocks to the store, and return whether more may follow."""
-    with Store(folder.store, map_bytes_max=limits.map_bytes_max, cold_storage=limits.cold_storage) as store:
+    with _open_store(folder, limits) as store:
         batch: list[BlockSpan] = []
         written_bytes = batch_bytes = 0
         for span in spans:
@@ -134,7 +138,7 @@ def advance_store(
     A store that is past that index is built again from the first block. Raises `EngineStopped`.
     """
     copy_keys(archive, folder.store)
-    with Store(folder.store, map_bytes_max=limits.map_bytes_max, cold_storage=limits.cold_storage) as store:
+    with _open_store(folder, limits) as store:
         last_header = store.journal.last_header()
     if last_header is None:
         spans, lineage = read_spans(archive, group), group.path
@@ -180,7 +184,7 @@ def preview_tail(
         advance_store(folder, archive, group, (), group.log_index, limits)
         apply_tail(folder, group, tail, limits)
         with (
-            Store(folder.store, map_bytes_max=limits.map_bytes_max, cold_storage=limits.cold_storage) as store,
+            _open_store(folder, limits) as store,
             closing(store.journal.spans_after(group.position, group.log_index)) as spans,
         ):
             blocks = [scan_blocks(bytes(span.data)) for span in spans]
@@ -262,19 +266,12 @@ def plan_settings_changes(
     """
     changes: list[SettingsChange] = []
     ledgers = {ledger.ledger: ledger for settings in all_settings for ledger in settings.ledgers}
-    open_ledgers = {
-        ledger.ledger
-        for settings in all_settings
-        for ledger in settings.ledgers
-        if ledger.ledger not in settings.announced
-    }
+    unopened_ledgers = set[int]().union(*map(_list_open_ledgers, all_settings)) - _list_open_ledgers(group_settings)
     known_ledgers = {ledger.ledger for ledger in group_settings.ledgers}
     for ledger_number, ledger in sorted(ledgers.items()):
         if ledger_number not in known_ledgers:
             changes.append(AnnounceLedger(ledger_number, ledger.code, ledger.scale))
-        if ledger_number in open_ledgers and (
-            ledger_number not in known_ledgers or ledger_number in group_settings.announced
-        ):
+        if ledger_number in unopened_ledgers:
             changes.append(OpenLedger(ledger_number))
     newest_roles = max((settings.roles for settings in all_settings), key=lambda roles: roles.version)
     changes += plan_role_changes(group_settings.roles, newest_roles)
@@ -289,3 +286,7 @@ def plan_settings_changes(
     if (stage := max(settings.chain_routing for settings in all_settings)) > group_settings.chain_routing:
         changes.append(AdvanceChainRouting(stage))
     return [*changes, BecomeCluster(cluster_id)]
+
+
+def _list_open_ledgers(settings: Settings) -> set[int]:
+    return {ledger.ledger for ledger in settings.ledgers if ledger.ledger not in settings.announced}

@@ -170,12 +170,8 @@ def read_record_time(logged: TailRecord) -> int:
 
 def _find_cutover(logged: TailRecord) -> SlotCutover | None:
     """Return the resharding cutover that an archived Raft log record performs, or None."""
-    record = logged.record
-    return (
-        decode_cutover(kind, decode_log_record(record).extra)
-        if (kind := read_record_kind(record)) == RecordKind.CHANGE
-        else None
-    )
+    kind = read_record_kind(logged.record)
+    return decode_cutover(kind, decode_log_record(logged.record).extra) if kind == RecordKind.CHANGE else None
 
 
 def decode_cutover(kind: RecordKind, extra: bytes) -> SlotCutover | None:

@@ -14,7 +14,7 @@ from engine.storage.erasure.used_trees import list_used_trees
 from engine.storage.store import StoreRole
 from engine.storage.sums.audit import trial_balances
 from engine.storage.verify.replay import replay_and_check
-from engine.storage.verify.report import expect
+from engine.storage.verify.report import describe_outcome_check, expect
 
 
 class ArchivedGroupReport(NamedTuple):
@@ -29,9 +29,7 @@ class ArchivedGroupReport(NamedTuple):
 
     def format_summary(self) -> str:
         """Format the summary as one line of output."""
-        check_summary = (
-            "all outcomes checked against the rules" if self.outcomes_judged else "replayed (outcomes not checked)"
-        )
+        check_summary = describe_outcome_check(self.outcomes_judged)
         return (
             f"group {self.group}: verified {self.rows} journal rows up to log index {self.log_index}: {check_summary}; "
             f"{self.accounts} accounts balance; head hash {self.hash}"

@@ -341,8 +341,7 @@ class ArchiveWriter:
 
     def _copy_from_source(self, group: int, source: GroupArchiveWriter) -> Iterator[int]:
         source.sync()
-        if group in self._groups:
-            self._groups.pop(group).close()
+        self.discard_group(group)
         writer = GroupArchiveWriter(self.folder, self._target, ArchivedGroup(group))
         try:
             if source.archived.cold is not None:

@@ -36,15 +36,14 @@ def check_checkpoint(checkpoints: Checkpoints, group: int, ledger_state: LedgerS
         saved_state.scalars() == ledger_state.scalars(),
         f"{subject} has {saved_state.scalars()}, but replaying the journal gives {ledger_state.scalars()}",
     )
-    expect(saved_state.settings == ledger_state.settings, f"{subject} differs from the journal in its settings")
-    expect(
-        saved_state.cursors == ledger_state.cursors, f"{subject} differs from the journal in its subscription cursors"
-    )
-    expect(saved_state.proposals == ledger_state.proposals, f"{subject} differs from the journal in its proposals")
-    expect(
-        saved_state.pending_cutover == ledger_state.pending_cutover,
-        f"{subject} differs from the journal in its pending cutover",
-    )
+
+    def expect_same(is_same: bool, part: str) -> None:
+        expect(is_same, f"{subject} differs from the journal in its {part}")
+
+    expect_same(saved_state.settings == ledger_state.settings, "settings")
+    expect_same(saved_state.cursors == ledger_state.cursors, "subscription cursors")
+    expect_same(saved_state.proposals == ledger_state.proposals, "proposals")
+    expect_same(saved_state.pending_cutover == ledger_state.pending_cutover, "pending cutover")
     differing_rows = np.flatnonzero((saved_state.account_rows() != ledger_state.account_rows()).any(axis=1))
     if len(differing_rows):
         account_id = ledger_state.account_rows()[differing_rows[0], ID : ID + 2].tobytes().hex()
@@ -53,24 +52,17 @@ def check_checkpoint(checkpoints: Checkpoints, group: int, ledger_state: LedgerS
         )
     same_days = (saved_state.day_ends, saved_state.zones) == (ledger_state.day_ends, ledger_state.zones)
     is_same = same_days and np.array_equal(saved_state.velocity_rows(), ledger_state.velocity_rows())
-    expect(is_same, f"{subject} differs from the journal in its velocity limits or their usage")
-    is_same = np.array_equal(saved_state.control_rows(), ledger_state.control_rows())
-    expect(is_same, f"{subject} differs from the journal in its blocks or maximum balances")
-    is_same = np.array_equal(
-        _sort_by_word(saved_state.open_reservations(), 12), _sort_by_word(ledger_state.open_reservations(), 12)
-    )
-    expect(is_same, f"{subject} differs from the journal in its open reservations")
-    saved_transactions, replayed_transactions = (
-        _sort_by_word(saved_state.open_transactions(), 6),
-        _sort_by_word(ledger_state.open_transactions(), 6),
-    )
+    expect_same(is_same, "velocity limits or their usage")
+    expect_same(np.array_equal(saved_state.control_rows(), ledger_state.control_rows()), "blocks or maximum balances")
+    saved_reservations = _sort_by_word(saved_state.open_reservations(), 12)
+    replayed_reservations = _sort_by_word(ledger_state.open_reservations(), 12)
+    expect_same(np.array_equal(saved_reservations, replayed_reservations), "open reservations")
+    saved_transactions = _sort_by_word(saved_state.open_transactions(), 6)
+    replayed_transactions = _sort_by_word(ledger_state.open_transactions(), 6)
     # A checkpoint may have open transactions without their transfer fields, which is also valid.
     if len(saved_transactions) == len(replayed_transactions):
         replayed_transactions[saved_transactions[:, FIELD_HASH] == 0, FIELD_HASH] = 0
-    expect(
-        np.array_equal(saved_transactions, replayed_transactions),
-        f"{subject} differs from the journal in its open cross-group transactions",
-    )
+    expect_same(np.array_equal(saved_transactions, replayed_transactions), "open cross-group transactions")
 
 
 def _sort_by_word(rows: Words, position_word: int) -> Words:
@@ -133,9 +125,8 @@ def _check_run(reader: ViewRunReader, run: ViewRunInfo, store: Store, ledger_sta
     stores_amounts = len(stored_sections[RunSection.SHORT_AMOUNTS]) > 0
     info, sections = rebuild_run(run, store.journal, store.texts, ledger_state, stores_amounts=stores_amounts)
     expect(info == run, f"{subject} are recorded as {run}, but the journal gives {info}")
-    if not ledger_state.is_own_row(
-        run.first_position
-    ):  # Searches ignore which of the source group's transfers are marked.
+    # Searches ignore which of the source group's transfers are marked.
+    if not ledger_state.is_own_row(run.first_position):
         for marked_sections in (sections, stored_sections):
             marked_sections[RunSection.MENTIONS] = marked_sections[RunSection.MENTIONS] | np.uint64(1)
     for section in LOCAL_SECTIONS if reader.is_cold(run) else RunSection:

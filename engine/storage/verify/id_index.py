@@ -37,7 +37,7 @@ from engine.storage.journal.journal import Journal
 from engine.storage.journal.span_sections import decode_span_steps, find_payloads
 from engine.storage.journal.step_rows import LATER_STEPS, read_row_steps
 from engine.storage.verify.report import build_mismatch_error, expect
-from engine.storage.verify.scratch import list_word_pairs
+from engine.storage.verify.scratch import list_amounts, list_word_pairs
 
 _KINDS_WITH_ID: Final = (*range(Kind.POST, Kind.ADJUST + 1), Kind.UPDATE_ACCOUNT)
 _ENDED_BY_KIND: Final[dict[int, int]] = {
@@ -189,9 +189,9 @@ class IdIndexChecker:
         for totals, end_state, reversed_or_expired, committed, change, timeout_position in zip(
             batch,
             indexed.ended.tolist(),
-            _list_amounts(indexed.reversed | indexed.expired),
-            _list_amounts(self._ids.read_committed_amounts(ids)),
-            _list_amounts(adjustments.changes),
+            list_amounts(indexed.reversed | indexed.expired),
+            list_amounts(self._ids.read_committed_amounts(ids)),
+            list_amounts(adjustments.changes),
             adjustments.timeout_positions.tolist(),
             strict=True,
         ):
@@ -224,10 +224,6 @@ def _sum_dependents(original_id: bytes, rows: Iterable[tuple[bytes, int | None, 
             reversed_or_expired += amount
     expect(end_state >= 0, "the id index has totals for transfers that have no dependent transfer in the journal")
     return _DependentTotals(original_id, end_state, reversed_or_expired, optional_reversals, commits, adjustments)
-
-
-def _list_amounts(words: Words) -> list[int]:
-    return [low | high << 64 for low, high in words.tolist()]
 
 
 def _is_sum_of_latest(indexed_total: int, amounts: list[int]) -> bool:

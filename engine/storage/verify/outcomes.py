@@ -62,7 +62,7 @@ from engine.storage.journal.step_rows import decode_block_steps, read_row_steps
 from engine.storage.store import StoreRole
 from engine.storage.verify.plain_posts import book_chain, find_plain_posts, list_posts
 from engine.storage.verify.report import build_mismatch_error, expect
-from engine.storage.verify.scratch import list_word_pairs
+from engine.storage.verify.scratch import list_amounts, list_word_pairs
 from engine.storage.verify.spilling_model import SpillingModel
 
 _AMOUNT_BITS: Final = 64
@@ -280,31 +280,29 @@ class OutcomeChecker:
             expected_reservations == actual_reservations,
             "the open reservations differ from a replay of the ledger rules",
         )
-        prepared_states = {
-            stored_id: state for stored_id, state in model.states.items() if state.state is State.RESERVED
-        }
         actual_digests = {row[0:2].tobytes(): row[2:4].tobytes() for row in ledger_state.open_transactions()}
         digests = {  # A transaction that a run prepared has no digest in the ledger state.
             stored_id: bytes(DIGEST_BYTES)
             if model.prepare_versions[stored_id] == RUN_RULES
             else state.transaction.digest
-            for stored_id, state in prepared_states.items()
+            for stored_id, state in model.states.items()
+            if state.state is State.RESERVED
         }
         expect(digests == actual_digests, "the open cross-group transactions differ from a replay of the ledger rules")
 
     def _apply_payload(self, block: Block) -> tuple[ModelBatchResult, bytes]:
         """Apply a block without transfers, steps or texts, and return the result and the expected payload."""
-        time_ns = block.header.timestamp_ns
-        if block.extra and read_record_kind(block.preamble) == RecordKind.SETTINGS:
+        time_ns, kind = block.header.timestamp_ns, read_record_kind(block.preamble)
+        if block.extra and kind == RecordKind.SETTINGS:
             return self._model.apply_settings(decode_settings(block.extra), time_ns), block.extra
-        if read_record_kind(block.preamble) == RecordKind.CHANGE:
+        if kind == RecordKind.CHANGE:
             return self._model.apply_change(decode_change(block.extra), time_ns), block.extra
-        if read_record_kind(block.preamble) in (RecordKind.COLD, RecordKind.PAYMENTS):
+        if kind in (RecordKind.COLD, RecordKind.PAYMENTS):
             return self._model.advance_time(time_ns), block.extra
-        if read_record_kind(block.preamble) == RecordKind.ANNOTATIONS:
+        if kind == RecordKind.ANNOTATIONS:
             rows = [row.tobytes() for row in block.rows]  # `RecordTableChecker` checks them.
             return self._model.append_marker_rows(rows, time_ns), block.extra
-        if read_record_kind(block.preamble) == RecordKind.CLAIMS:
+        if kind == RecordKind.CLAIMS:
             return self._model.advance_time(time_ns), self._model.apply_claims(block.extra)[0]
         return self._model.apply_chains([], time_ns), block.extra
 
@@ -373,7 +371,7 @@ def _compare_block(block: Block, model_result: ModelBatchResult | ModelStepResul
     packed_rows = block.rows.tobytes()
     if b"".join(model_result.rows) != packed_rows:
         _raise_first_difference(block, model_result, packed_rows)
-    requested_amounts = dict(zip(block.requested_index.tolist(), _read_requested_amounts(block), strict=True))
+    requested_amounts = dict(zip(block.requested_index.tolist(), list_amounts(block.requested_amount), strict=True))
     expect(
         requested_amounts == model_result.requested_amounts,
         f"the requested amounts in the journal block at position {header.first_position} differ from a replay of "
@@ -495,10 +493,6 @@ def _raise_first_difference(block: Block, model_result: ModelBatchResult | Model
         f"the block at position {block.header.first_position} has {len(stored_rows)} rows, but the ledger rules give "
         f"{len(model_result.rows)}"
     )
-
-
-def _read_requested_amounts(block: Block) -> list[int]:
-    return [low | high << _AMOUNT_BITS for low, high in block.requested_amount.tolist()]
 
 
 def _words_to_amount(low: np.uint64, high: np.uint64) -> int:

@@ -41,15 +41,18 @@ class VerificationReport(NamedTuple):
 
     def format_summary(self) -> str:
         """Format the summary as one line of output."""
-        check_summary = (
-            "all outcomes checked against the rules" if self.outcomes_judged else "replayed (outcomes not checked)"
-        )
+        check_summary = describe_outcome_check(self.outcomes_judged)
         return (
             f"verified {self.head.next_position} journal rows in {self.blocks} blocks up to log index "
             f"{self.head.log_index}: {check_summary}; {self.accounts} accounts in {len(self.ledgers)} ledgers balance, "
             f"{self.open_reservations} open reservations and {self.open_chains} open cross-group transactions "
             f"explain the reserved amounts; head hash {self.head.hash.hex()}"
         )
+
+
+def describe_outcome_check(outcomes_judged: bool) -> str:
+    """Return the clause of a summary that says whether the reference model has checked the outcomes."""
+    return "all outcomes checked against the rules" if outcomes_judged else "replayed (outcomes not checked)"
 
 
 def build_mismatch_error(problem: str) -> EngineStopped:

@@ -35,3 +35,8 @@ def list_word_pairs(rows: Words, word: int) -> list[bytes]:
     """Return the 16 bytes at `word` of each row, such as an id or an amount."""
     values: list[bytes] = rows[:, word : word + 2].copy().view("V16").reshape(-1).tolist()
     return values
+
+
+def list_amounts(words: Words) -> list[int]:
+    """Return the 128-bit amounts whose low and high words are the rows of `words`, shape (n, 2)."""
+    return [low | high << 64 for low, high in words.tolist()]

@@ -32,6 +32,7 @@ from engine.storage.folder import DataFolder, open_existing
 from engine.storage.ids.index import IdempotencyIndex
 from engine.storage.journal.block import GENESIS_HASH
 from engine.storage.journal.block_span import BlockSpan
+from engine.storage.journal.head import head_after_block
 from engine.storage.journal.journal import JournalHead
 from engine.storage.journal.span_sections import find_payloads, read_span_texts
 from engine.storage.store import Store
@@ -58,8 +59,8 @@ def _read_spans(store: Store, audited_head: AuditedHead | None, checkpoint_index
             _check_order(span, previous_head)
             if audited_head is not None and _contains_audited_head(span, audited_head):
                 audited_head = None
-            header, count = span.last_header, int((span.log_indexes <= checkpoint_index).sum())
-            previous_head = JournalHead(header.log_index, header.term, header.end_position, header.hash)
+            previous_head = head_after_block(span.last_header)
+            count = int((span.log_indexes <= checkpoint_index).sum())
             yield from filter(None, (span.slice(0, count), span.slice(count, len(span))))
     if audited_head is not None:
         raise build_damaged_error(
@@ -168,8 +169,9 @@ def _verify_store(
     checkpoint, block_count, metadata = checkpoints.manifest, 0, MetadataByAccount()
     account_texts, used_trees = dict[bytes, AccountTexts](), set[bytes]()
     read_spans = partial(_read_spans, store, audited_head, checkpoint.log_index)
+    store.runs.check_parts()
     with (
-        _open_id_index(store) as ids,
+        closing(IdempotencyIndex(store.runs, mask_stored=partial(mask_stored_ids, store.journal))) as ids,
         open_scratch() as scratch,
         closing(replay_and_check(ledger_state, role, read_spans, head.next_position, outcomes, show_progress)) as spans,
     ):
@@ -254,16 +256,6 @@ def _apply_metadata_changes(metadata: MetadataByAccount, span: BlockSpan) -> Non
             apply_metadata_change(metadata, change)
 
 
-@contextmanager
-def _open_id_index(store: Store) -> Iterator[IdempotencyIndex]:
-    store.runs.check_parts()
-    ids = IdempotencyIndex(store.runs, mask_stored=partial(mask_stored_ids, store.journal))
-    try:
-        yield ids
-    finally:
-        ids.close()
-
-
 def _check_trial_balances(ledger_state: LedgerState, open_transactions: list[OpenTransaction]) -> None:
     """Check that every ledger balances (I1), and that open reservations and transactions explain its reserved total
     (I7).
@@ -272,10 +264,8 @@ def _check_trial_balances(ledger_state: LedgerState, open_transactions: list[Ope
         [transaction.stored_state for transaction in open_transactions if transaction.reserves_peak_amount is uses_peak]
         for uses_peak in (True, False)
     )
-    reservation_totals, transaction_totals = (
-        reserved_totals(ledger_state),
-        prepared_totals(ledger_state.group, current_rule_states, older_rule_states),
-    )
+    reservation_totals = reserved_totals(ledger_state)
+    transaction_totals = prepared_totals(ledger_state.group, current_rule_states, older_rule_states)
     for balance in trial_balances(ledger_state):
         ledger = f"ledger {balance.ledger}"
         expect(balance.is_even, f"{ledger} does not balance: {balance}")
@@ -293,8 +283,5 @@ def _check_views(
     if not exists(folder.views / DATA_FILE):
         return None
     check_pages(folder.views)
-    views = ViewStore(folder.views, map_bytes_max=data_file_bytes(folder.views), readonly=True)
-    try:
+    with closing(ViewStore(folder.views, map_bytes_max=data_file_bytes(folder.views), readonly=True)) as views:
         return check_views(views, store, ledger_state, show_progress)
-    finally:
-        views.close()
