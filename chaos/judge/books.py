@@ -6,7 +6,7 @@ is used. Historical reads made during the run must agree with these statements.
 """
 
 from bisect import bisect_right
-from itertools import accumulate, chain
+from itertools import accumulate
 
 from chaos.history import BALANCES, OWN, PAST, STALE, STATEMENT, RecordedCall, RecordedLeg, RecordedStatementLine
 from chaos.judge.facts import HistoryFacts, ObservedPayment, moves_money
@@ -58,6 +58,8 @@ class _Statement:
         self.name, self.asked_ns, self.answered_ns = name, call.sent_ns, call.responded_ns or 0
         self.lines: list[RecordedStatementLine] = call.result
         self.by_id: dict[str, RecordedStatementLine] = {line.id: line for line in self.lines}
+        self.lines_by_time = sorted(self.lines, key=lambda line: line.timestamp)
+        self.totals_by_time = _accumulate_totals(self.lines_by_time)
 
     def running_totals(self) -> list[tuple[int, int]]:
         """Return the (debits, credits) totals before the first line and after each line, in journal order.
@@ -65,10 +67,7 @@ class _Statement:
         A statement is sorted by timestamp, but the account changed in journal order. The result is meaningless for an
         account whose lines come from several groups.
         """
-        ordered_lines = sorted(self.lines, key=lambda line: line.position)
-        debits = accumulate((line.amount * (line.side == "DEBIT") for line in ordered_lines), initial=0)
-        credits = accumulate((line.amount * (line.side == "CREDIT") for line in ordered_lines), initial=0)
-        return list(zip(debits, credits, strict=True))
+        return _accumulate_totals(sorted(self.lines, key=lambda line: line.position))
 
 
 def _check_lines(facts: HistoryFacts, statement: _Statement, findings: CheckFindings) -> None:
@@ -120,19 +119,17 @@ def _check_balance_reads(facts: HistoryFacts, lines: dict[str, _Statement], find
         for name, statement in lines.items()
         if name not in facts.multi_group_accounts
     }
-    snapshot_totals = {name: set(zip(*_totals_by_time(lines[name].lines)[1:], strict=True)) for name in valid_totals}
-    for call in chain.from_iterable(map(facts.answered_calls, (BALANCES, OWN, STALE))):
+    snapshot_totals = {name: set(lines[name].totals_by_time) for name in valid_totals}
+    for call, name, balance in facts.iter_read_results(BALANCES, OWN, STALE):
         may_be_snapshot = call.operation == BALANCES
-        for name, balance in zip(call.names, call.result, strict=True):
-            if name not in valid_totals or (call.responded_ns or 0) > lines[name].asked_ns:
-                continue
-            totals = balance.debits, balance.credits
-            if totals not in valid_totals[name] and not (may_be_snapshot and totals in snapshot_totals[name]):
-                message = (
-                    f"a read of {name} returned credits {balance.credits} and debits {balance.debits}, which it "
-                    "never had"
-                )
-                findings.add(Promise.READ, message, call.responded_ns or 0)
+        if name not in valid_totals or (call.responded_ns or 0) > lines[name].asked_ns:
+            continue
+        totals = balance.debits, balance.credits
+        if totals not in valid_totals[name] and not (may_be_snapshot and totals in snapshot_totals[name]):
+            message = (
+                f"a read of {name} returned credits {balance.credits} and debits {balance.debits}, which it never had"
+            )
+            findings.add(Promise.READ, message, call.responded_ns or 0)
 
 
 def _check_line_was_requested(
@@ -199,24 +196,21 @@ def _check_leg_is_booked(
 
 def _check_historical_reads(facts: HistoryFacts, lines: dict[str, _Statement], findings: CheckFindings) -> None:
     """Check that each historical read matches the final statement at the requested time."""
-    sums = {name: _totals_by_time(statement.lines) for name, statement in lines.items()}
-    for call in facts.answered_calls(PAST):
-        for name, balance in zip(call.names, call.result, strict=True):
-            if name not in sums or balance.as_of < call.time:
-                continue
-            times, debits, credits = sums[name]
-            index = bisect_right(times, call.time)
-            if (balance.debits, balance.credits) != (debits[index], credits[index]):
-                message = (
-                    f"a read of {name} at time {call.time} returned credits {balance.credits} and debits "
-                    f"{balance.debits}, but the statement now has {credits[index]} and {debits[index]} at that time"
-                )
-                findings.add(Promise.PAST, message, call.responded_ns or 0)
+    for call, name, balance in facts.iter_read_results(PAST):
+        if name not in lines or balance.as_of < call.time:
+            continue
+        index = bisect_right(lines[name].lines_by_time, call.time, key=lambda line: line.timestamp)
+        debits, credits = lines[name].totals_by_time[index]
+        if (balance.debits, balance.credits) != (debits, credits):
+            message = (
+                f"a read of {name} at time {call.time} returned credits {balance.credits} and debits "
+                f"{balance.debits}, but the statement now has {credits} and {debits} at that time"
+            )
+            findings.add(Promise.PAST, message, call.responded_ns or 0)
 
 
-def _totals_by_time(lines: list[RecordedStatementLine]) -> tuple[list[int], list[int], list[int]]:
-    """Return a statement's sorted timestamps, and its debit and credit totals before each line and at the end."""
-    ordered_lines = sorted(lines, key=lambda line: line.timestamp)
-    debits = accumulate((line.amount * (line.side == "DEBIT") for line in ordered_lines), initial=0)
-    credits = accumulate((line.amount * (line.side == "CREDIT") for line in ordered_lines), initial=0)
-    return [line.timestamp for line in ordered_lines], list(debits), list(credits)
+def _accumulate_totals(lines: list[RecordedStatementLine]) -> list[tuple[int, int]]:
+    """Return the debits and credits before the first line and after each line."""
+    debits = accumulate((line.amount * (line.side == "DEBIT") for line in lines), initial=0)
+    credits = accumulate((line.amount * (line.side == "CREDIT") for line in lines), initial=0)
+    return list(zip(debits, credits, strict=True))

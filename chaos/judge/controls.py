@@ -33,18 +33,17 @@ def check_controls(facts: HistoryFacts, findings: CheckFindings) -> None:
     rules = _ControlRules(facts, periods)
     for payment in facts.payments:
         at_ns = payment.first_response_ns
-        for leg, result in zip(payment.legs, payment.first_results or (), strict=False):
+        for leg, result in payment.leg_results:
             if payment.took_effect:
                 for control, name in rules.find_ignored_controls(payment, leg):
                     findings.add(Promise.LIMIT, f"{payment} was posted despite the {control} of {name}", at_ns)
             elif result.outcome in CONTROL_REFUSALS and (reason := rules.refute(payment, leg, result.outcome)):
                 findings.add(Promise.REFUSAL, f"{payment} was refused as {result.outcome}, but {reason}", at_ns)
-    for call in facts.answered_calls(BALANCES):
+    for call, name, balance in facts.iter_read_results(BALANCES):
         at_ns = call.responded_ns or NEVER
-        for name, balance in zip(call.names, call.result, strict=True):
-            control = Control.REDACTION if balance.has_texts else Control.TEXTS
-            if periods.find_certain(control, name, call.sent_ns, at_ns):
-                findings.add(Promise.READ, f"a read of {name} did not show its acknowledged {control}", at_ns)
+        control = Control.REDACTION if balance.has_texts else Control.TEXTS
+        if periods.find_certain(control, name, call.sent_ns, at_ns):
+            findings.add(Promise.READ, f"a read of {name} did not show its acknowledged {control}", at_ns)
 
 
 def list_causes(

@@ -4,8 +4,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from chaos.history import EVENTS, POST, LegResult, RecordedCall, RecordedEvent, RecordedLeg
-from chaos.judge.facts import ID_REUSED_PREFIX, POSTED, HistoryFacts, resolve_legs
-from chaos.judge.outcomes import ABORTED
+from chaos.judge.facts import POSTED, HistoryFacts, is_permanent, resolve_legs
 from chaos.judge.promises import CheckFindings, Promise
 
 EXPIRE: Final = "EXPIRE"
@@ -33,7 +32,7 @@ def check_positions(facts: HistoryFacts, findings: CheckFindings) -> None:
             message = f"{other_id} and {leg.id} share position {result.position} in the journal of group {result.group}"
             findings.add(Promise.PLACE, message, answered_ns)
         first_position = by_id.setdefault((leg.id, result.group), result.position)
-        if first_position != result.position and _is_permanent(result):
+        if first_position != result.position and is_permanent(result):
             message = (
                 f"{leg.id} was reported at both position {first_position} and {result.position} in the journal of "
                 f"group {result.group}"
@@ -51,12 +50,12 @@ def check_replayed_flags(facts: HistoryFacts, findings: CheckFindings) -> None:
     sent_legs: set[tuple[RecordedLeg, ...]] = set()
     first_attempts: dict[str, list[tuple[RecordedCall, bool]]] = {}
     for call in sorted(facts.answered_calls(POST), key=lambda call: call.responded_ns or 0):
-        if all(map(_is_permanent, call.result)) and not _is_replayed(call):
+        if all(map(is_permanent, call.result)) and not _is_replayed(call):
             first_response_ns.setdefault(call.legs, call.responded_ns or 0)
     for call in sorted((post for post in facts.history.calls if post.operation == POST), key=lambda call: call.sent_ns):
         is_first = call.legs not in sent_legs
         sent_legs.add(call.legs)
-        if call.result is None or not all(map(_is_permanent, call.result)):
+        if call.result is None or not all(map(is_permanent, call.result)):
             continue
         if is_first:
             sample = first_attempts.setdefault(call.scenario, [])
@@ -69,11 +68,7 @@ def check_replayed_flags(facts: HistoryFacts, findings: CheckFindings) -> None:
         replays = [call for call, is_marked in marks if is_marked]
         if len(marks) >= FIRST_ATTEMPTS_MIN and 2 * len(replays) > len(marks):
             message = f"{len(replays)} of {len(marks)} {name} that had never been sent before were reported as replayed"
-            findings.add(
-                Promise.MARK,
-                f"{message}, {replays[0].legs[0].id} for example",
-                replays[0].responded_ns or 0,
-            )
+            findings.add(Promise.MARK, f"{message}, {replays[0].legs[0].id} for example", replays[0].responded_ns or 0)
 
 
 def check_events(facts: HistoryFacts, findings: CheckFindings) -> None:
@@ -103,7 +98,7 @@ def check_events(facts: HistoryFacts, findings: CheckFindings) -> None:
             _check_stream_has_payments(facts, call, findings)
     for call, leg, result in _iter_leg_results(facts):
         event = by_id.get(leg.id)
-        if event is not None and _is_permanent(result) and result.position is not None:
+        if event is not None and is_permanent(result) and result.position is not None:
             _check_event_matches_response(event, leg, result, call.responded_ns or 0, findings)
 
 
@@ -157,7 +152,7 @@ def _check_stream_has_payments(facts: HistoryFacts, call: RecordedCall, findings
         if payment.first_results is None or payment.first_response_ns > (call.responded_ns or 0):
             continue
         for leg, result in zip(payment.legs, payment.first_results, strict=True):
-            if leg.id not in ids and not leg.is_condition and result.position is not None and _is_permanent(result):
+            if leg.id not in ids and not leg.is_condition and result.position is not None and is_permanent(result):
                 message = f"{payment} was answered as {result.outcome}, but a subscriber never received {leg.id}"
                 findings.add(Promise.TOLD, message, call.responded_ns or 0)
 
@@ -186,8 +181,3 @@ def _iter_leg_results(facts: HistoryFacts) -> Iterator[tuple[RecordedCall, Recor
 
 def _is_replayed(call: RecordedCall) -> bool:
     return all(result.replayed for result in call.result)
-
-
-def _is_permanent(result: LegResult) -> bool:
-    """Return whether the outcome is stored permanently under the transfer's id."""
-    return result.outcome != ABORTED and not result.outcome.startswith(ID_REUSED_PREFIX)

@@ -5,16 +5,20 @@ between its first request and its first response. The checks assume nothing else
 """
 
 from bisect import bisect_left
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from itertools import accumulate
-from typing import Final
+from itertools import accumulate, chain
+from typing import Any, Final
 
 from chaos.history import BALANCES, POST, STATEMENT, History, LegResult, RecordedCall, RecordedLeg
 
 NEVER: Final = 1 << 62
 AMOUNT_ALL: Final = (1 << 128) - 1
+NS_PER_S: Final = 10**9
+SIDES: Final = ("debit", "credit")
 POSTED: Final = "POSTED"
+ABORTED: Final = "CHAIN_ABORTED"
+"""The outcome of a cross-group transaction that was aborted because its route changed between two attempts."""
 ID_REUSED_PREFIX: Final = "ID_REUSED_WITH_DIFFERENT_"
 
 
@@ -42,6 +46,11 @@ class ObservedPayment:
     def first_results(self) -> list[LegResult] | None:
         """The first response, with one result per leg, or None if there was none."""
         return self.responses[0][1] if self.responses else None
+
+    @property
+    def leg_results(self) -> Iterator[tuple[RecordedLeg, LegResult]]:
+        """Each leg with its result in the first response. An unanswered payment has no results."""
+        return zip(self.legs, self.first_results or (), strict=False)
 
     @property
     def booked_ns(self) -> int:
@@ -109,18 +118,10 @@ class HistoryFacts:
         }
         """The accounts whose statement lines come from several groups, because they were split or moved."""
         self.split_accounts = self.multi_group_accounts | {
-            name
-            for call in self.answered_calls(BALANCES)
-            for name, balance in zip(call.names, call.result, strict=True)
-            if balance.overdraft is None
+            name for _, name, balance in self.iter_read_results(BALANCES) if balance.overdraft is None
         }
         """Those accounts, and the accounts that a read has shown as split."""
-        self.overdrafts = {
-            name
-            for call in self.answered_calls(BALANCES)
-            for name, balance in zip(call.names, call.result, strict=True)
-            if balance.overdraft
-        }
+        self.overdrafts = {name for _, name, balance in self.iter_read_results(BALANCES) if balance.overdraft}
         """The accounts whose balance reads showed an overdraft limit, which someone other than the chaos workload must
         have set.
         """
@@ -133,6 +134,12 @@ class HistoryFacts:
     def answered_calls(self, do: str) -> Iterable[RecordedCall]:
         """Return the recorded calls of the operation `do`, such as "post" or "balances", that received a response."""
         return (call for call in self.history.calls if call.operation == do and call.result is not None)
+
+    def iter_read_results(self, *operations: str) -> Iterator[tuple[RecordedCall, str, Any]]:
+        """Yield the call, the name and the result for each account or transfer of the answered reads."""
+        for call in chain.from_iterable(map(self.answered_calls, operations)):
+            for name, result in zip(call.names, call.result, strict=True):
+                yield call, name, result
 
     def find_posted_payment(self, id: str) -> ObservedPayment | None:
         """Return the payment that took effect under a transfer id, or None."""
@@ -190,6 +197,11 @@ class Periods:
 def moves_money(leg: RecordedLeg) -> bool:
     """Return whether a leg moves money, rather than only reserving or releasing it."""
     return leg.kind in ("POST", "COMMIT", "REVERSE")
+
+
+def is_permanent(result: LegResult) -> bool:
+    """Return whether the outcome is stored permanently under the transfer's id."""
+    return result.outcome != ABORTED and not result.outcome.startswith(ID_REUSED_PREFIX)
 
 
 def is_variable(leg: RecordedLeg) -> bool:

@@ -7,11 +7,10 @@ wrong.
 """
 
 from collections import Counter
-from collections.abc import Iterator
 from typing import Final
 
 from chaos.history import BALANCES, HOLDS, LegResult, RecordedLeg
-from chaos.judge.facts import NEVER, HistoryFacts, ObservedPayment, RunningTotal, is_variable, moves_money
+from chaos.judge.facts import NEVER, HistoryFacts, RunningTotal, is_variable, moves_money
 from chaos.judge.payment_limits import check_payment_limits
 from chaos.judge.promises import CheckFindings, Promise
 from chaos.judge.reads import compute_posted_bounds
@@ -23,42 +22,26 @@ DAY_NS: Final = 86_400 * 10**9
 
 def check_funds(facts: HistoryFacts, findings: CheckFindings) -> None:
     """Check refusals for insufficient funds or velocity limits, and the reserved amounts in balance reads."""
-    refusals = [(payment, account) for payment in facts.payments for account in _iter_underfunded_accounts(payment)]
-    sums, reserved_totals, released_totals = (
-        compute_posted_bounds(facts),
-        sum_reservations(facts, "debit"),
-        sum_ended_reservations(facts, "debit"),
-    )
-    for payment, account in refusals:
-        sent_ns, responded_ns = payment.first_sent_ns, payment.first_response_ns
-        available_min = sums[account, "credit"].certain.before(sent_ns) - sums[account, "debit"].possible.before(
-            responded_ns
-        )
-        available_min += released_totals[account].before(sent_ns) - reserved_totals[account].before(responded_ns)
-        required_amount = sum(leg.amount for leg in payment.legs if leg.debit == account)
-        if available_min >= required_amount:
-            message = (
-                f"{payment} was refused as {INSUFFICIENT_FUNDS}, but {account} had at least {available_min} available "
-                "all the time"
-            )
-            findings.add(Promise.REFUSAL, message, responded_ns)
-
+    sums = compute_posted_bounds(facts)
+    reserved_totals = sum_reservations(facts, "debit")
+    released_totals = sum_ended_reservations(facts, "debit")
     for payment in facts.payments:
-        leg_results = zip(payment.legs, payment.first_results or (), strict=False)
-        for account in (leg.debit for leg, result in leg_results if is_day_limit_refusal(facts, leg, result)):
-            spent_max = sums[account, "debit"].possible.before(payment.first_response_ns) + reserved_totals[
-                account
-            ].before(payment.first_response_ns)
-            spent_max -= released_totals[account].before(payment.first_sent_ns)
-            if (
-                spent_max + sum(leg.amount for leg in payment.legs if leg.debit == account)
-                <= facts.history.accounts[account].day_max
-            ):
-                message = (
-                    f"{payment} was refused as {DAY_LIMIT_EXCEEDED}, but {account} had spent no more than {spent_max}"
-                )
-                findings.add(Promise.REFUSAL, message, payment.first_response_ns)
-
+        sent_ns, responded_ns = payment.first_sent_ns, payment.first_response_ns
+        for leg, result in payment.leg_results:
+            if result.outcome != INSUFFICIENT_FUNDS and not is_day_limit_refusal(facts, leg, result):
+                continue
+            account = leg.debit
+            spent_max = sums[account, "debit"].possible.before(responded_ns)
+            spent_max += reserved_totals[account].before(responded_ns) - released_totals[account].before(sent_ns)
+            required_amount = sum(other.amount for other in payment.legs if other.debit == account)
+            refusal = f"{payment} was refused as {result.outcome}, but {account}"
+            if result.outcome == INSUFFICIENT_FUNDS:
+                available_min = sums[account, "credit"].certain.before(sent_ns) - spent_max
+                if available_min >= required_amount:
+                    message = f"{refusal} had at least {available_min} available all the time"
+                    findings.add(Promise.REFUSAL, message, responded_ns)
+            elif spent_max + required_amount <= facts.history.accounts[account].day_max:
+                findings.add(Promise.REFUSAL, f"{refusal} had spent no more than {spent_max}", responded_ns)
     _check_day_limits(facts, findings)
     check_payment_limits(facts, findings)
     _check_reserved_upper_bound(facts, reserved_totals, released_totals, findings)
@@ -109,16 +92,15 @@ def _check_reserved_upper_bound(
     """Check that no balance read shows a larger reserved amount than the total of the reservations that could still
     have been open.
     """
-    for call in facts.answered_calls(BALANCES):
+    for call, name, balance in facts.iter_read_results(BALANCES):
         answered_ns = call.responded_ns or 0
-        for name, balance in zip(call.names, call.result, strict=True):
-            reserved_max = reserved[name].before(answered_ns) - released_totals[name].before(call.sent_ns)
-            if balance.debits_reserved > reserved_max and name not in facts.multi_group_accounts:
-                message = (
-                    f"{name} had {balance.debits_reserved} reserved, "
-                    f"but its open reservations totalled at most {reserved_max}"
-                )
-                findings.add(Promise.HOLD, message, answered_ns)
+        reserved_max = reserved[name].before(answered_ns) - released_totals[name].before(call.sent_ns)
+        if balance.debits_reserved > reserved_max and name not in facts.multi_group_accounts:
+            message = (
+                f"{name} had {balance.debits_reserved} reserved, "
+                f"but its open reservations totalled at most {reserved_max}"
+            )
+            findings.add(Promise.HOLD, message, answered_ns)
 
 
 def _check_reserved_lower_bound(facts: HistoryFacts, findings: CheckFindings) -> None:
@@ -133,17 +115,16 @@ def _check_reserved_lower_bound(facts: HistoryFacts, findings: CheckFindings) ->
                 starts[leg.debit].append((max(change.first_response_ns for change in changes), leg.amount))
                 ends[leg.debit].append((payment.first_sent_ns, leg.amount))
     sums = {name: (RunningTotal(starts[name]), RunningTotal(ends[name])) for name in starts}
-    for call in facts.answered_calls(BALANCES):
+    for call, name, balance in facts.iter_read_results(BALANCES):
         answered_ns = call.responded_ns or 0
-        for name, balance in zip(call.names, call.result, strict=True):
-            start_totals, end_totals = sums[name]
-            reserved_min = start_totals.before(call.sent_ns) - end_totals.before(answered_ns + 1)
-            if balance.debits_reserved < reserved_min and name not in facts.multi_group_accounts:
-                message = (
-                    f"{name} had {balance.debits_reserved} reserved, but {reserved_min} of its reservations was "
-                    "committed later"
-                )
-                findings.add(Promise.HOLD, message, answered_ns)
+        start_totals, end_totals = sums[name]
+        reserved_min = start_totals.before(call.sent_ns) - end_totals.before(answered_ns + 1)
+        if balance.debits_reserved < reserved_min and name not in facts.multi_group_accounts:
+            message = (
+                f"{name} had {balance.debits_reserved} reserved, but {reserved_min} of its reservations was "
+                "committed later"
+            )
+            findings.add(Promise.HOLD, message, answered_ns)
 
 
 def _check_reserved_credits(facts: HistoryFacts, findings: CheckFindings) -> None:
@@ -152,22 +133,15 @@ def _check_reserved_credits(facts: HistoryFacts, findings: CheckFindings) -> Non
     Ended reservations still count, because the payee's group may learn of their end late.
     """
     reserved_totals = sum_reservations(facts, "credit")
-    for call in facts.answered_calls(BALANCES):
+    for call, name, balance in facts.iter_read_results(BALANCES):
         answered_ns = call.responded_ns or 0
-        for name, balance in zip(call.names, call.result, strict=True):
-            reserved_max = reserved_totals[name].before(answered_ns)
-            if not 0 <= balance.credits_reserved <= reserved_max and name not in facts.multi_group_accounts:
-                message = (
-                    f"{name} had {balance.credits_reserved} reserved for it, but all reservations for it "
-                    f"totalled {reserved_max}"
-                )
-                findings.add(Promise.SUMS, message, answered_ns)
-
-
-def _iter_underfunded_accounts(payment: ObservedPayment) -> Iterator[str]:
-    for leg, result in zip(payment.legs, payment.first_results or (), strict=False):
-        if result.outcome == INSUFFICIENT_FUNDS:
-            yield leg.debit
+        reserved_max = reserved_totals[name].before(answered_ns)
+        if not 0 <= balance.credits_reserved <= reserved_max and name not in facts.multi_group_accounts:
+            message = (
+                f"{name} had {balance.credits_reserved} reserved for it, but all reservations for it "
+                f"totalled {reserved_max}"
+            )
+            findings.add(Promise.SUMS, message, answered_ns)
 
 
 def sum_reservations(facts: HistoryFacts, side: str) -> dict[str, RunningTotal]:
@@ -193,10 +167,9 @@ def sum_ended_reservations(facts: HistoryFacts, side: str) -> dict[str, RunningT
     Each amount counts from the time the client learned of the end.
     """
     end_times_ns: dict[str, int] = {}
-    for call in facts.answered_calls(HOLDS):
-        for id, state in zip(call.names, call.result, strict=True):
-            if state.state not in ("OPEN", "NONE"):
-                end_times_ns[id] = min(end_times_ns.get(id, NEVER), call.responded_ns or NEVER)
+    for call, id, state in facts.iter_read_results(HOLDS):
+        if state.state not in ("OPEN", "NONE"):
+            end_times_ns[id] = min(end_times_ns.get(id, NEVER), call.responded_ns or NEVER)
     for id, dependents in facts.dependent_legs.items():
         for payment, leg in dependents:
             if payment.took_effect and not leg.keep_rest:

@@ -3,10 +3,9 @@
 from typing import Final
 
 from chaos.history import HOLDS, ObservedReservation, RecordedCall, RecordedLeg
-from chaos.judge.facts import POSTED, HistoryFacts, ObservedPayment, is_variable
+from chaos.judge.facts import NS_PER_S, POSTED, HistoryFacts, ObservedPayment, is_variable
 from chaos.judge.promises import CheckFindings, Promise
 
-NS_PER_S: Final = 10**9
 EXPIRY_DELAY_S_MAX: Final = 60
 """How long after its expiry a reservation may still be reported as open, because its group may have been down."""
 ENDED_BY: Final = {"COMMITTED": "COMMIT", "RELEASED": "RELEASE", "EXPIRED": ""}
@@ -46,11 +45,10 @@ def check_reservations(facts: HistoryFacts, findings: CheckFindings) -> None:
         _check_used_once(
             facts, id, [(dependent, leg) for dependent, leg in dependents if dependent.took_effect], findings
         )
-    for call in facts.answered_calls(HOLDS):
-        for id, state in zip(call.names, call.result, strict=True):
-            _check_remaining_amount(facts, id, state, call, findings)
-            _check_read_is_current(facts, id, state, call, findings)
-            _check_end_state(facts, id, state, call.responded_ns or 0, findings)
+    for call, id, state in facts.iter_read_results(HOLDS):
+        _check_remaining_amount(facts, id, state, call, findings)
+        _check_read_is_current(facts, id, state, call, findings)
+        _check_end_state(facts, id, state, call.responded_ns or 0, findings)
 
 
 def _find_deadline_source(
@@ -79,8 +77,8 @@ def _check_used_once(
         key=lambda end: end[0],
     )
     committed_amount = sum(leg.amount for _, leg in effective if leg.kind == "COMMIT")
+    last_ns = max((dependent.first_response_ns for dependent, _ in effective), default=0)
     if hold is not None and committed_amount > (total := max(facts.list_totals(hold))):
-        last_ns = max(dependent.first_response_ns for dependent, _ in effective)
         findings.add(Promise.SUMS, f"hold {id} was for {total}, but {committed_amount} of it was committed", last_ns)
     later_payments = [
         dependent
@@ -88,7 +86,6 @@ def _check_used_once(
         if ends and leg is not ends[0][1] and dependent.first_sent_ns > ends[0][0]
     ]
     if len(ends) > 1 or later_payments:
-        last_ns = max(dependent.first_response_ns for dependent, _ in effective)
         findings.add(Promise.HOLD, f"hold {id} was used after {ends[0][1].kind} {ends[0][1].id} had ended it", last_ns)
 
 
@@ -191,11 +188,7 @@ def _check_final_reads(facts: HistoryFacts, findings: CheckFindings) -> None:
     if unseen:
         message = f"{len(unseen)} holds were never read after they had been acknowledged, {unseen[0]} for example"
         findings.unverified.append(message)
-    last_reads = {
-        id: (call, state)
-        for call in facts.answered_calls(HOLDS)
-        for id, state in zip(call.names, call.result, strict=True)
-    }
+    last_reads = {id: (call, state) for call, id, state in facts.iter_read_results(HOLDS)}
     for id, (call, state) in last_reads.items():
         hold, payment = facts.find_leg(id), facts.find_posted_payment(id)
         if hold is None or payment is None:

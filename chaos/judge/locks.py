@@ -23,7 +23,7 @@ def check_locks(facts: HistoryFacts, findings: CheckFindings) -> None:
     """Check that no payment changes a day after its lock, and that only a lock causes PERIOD_LOCKED."""
     locks, unexplained_count = list_locks(facts), 0
     for payment in facts.payments:
-        for leg, result in zip(payment.legs, payment.first_results or (), strict=False):
+        for leg, result in payment.leg_results:
             if not leg.effective_at and result.outcome != PERIOD_LOCKED:
                 continue
             own_locks, at_ns = [lock for lock in locks if is_covered(leg, lock)], payment.first_response_ns

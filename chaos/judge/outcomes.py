@@ -8,15 +8,22 @@ from typing import Final
 from chaos.history import BALANCES, Control, LegResult, RecordedLeg
 from chaos.judge.control_periods import ControlPeriods
 from chaos.judge.controls import CONTROL_REFUSALS, list_causes
-from chaos.judge.facts import AMOUNT_ALL, ID_REUSED_PREFIX, POSTED, HistoryFacts, ObservedPayment, is_variable
+from chaos.judge.facts import (
+    ABORTED,
+    AMOUNT_ALL,
+    ID_REUSED_PREFIX,
+    POSTED,
+    HistoryFacts,
+    ObservedPayment,
+    is_permanent,
+    is_variable,
+)
 from chaos.judge.funds import is_day_limit_refusal
 from chaos.judge.holds import would_end_reservation
 from chaos.judge.locks import PERIOD_LOCKED
 from chaos.judge.payment_limits import is_payment_limit_refusal
 from chaos.judge.promises import CheckFindings, Promise
 
-ABORTED: Final = "CHAIN_ABORTED"
-"""The outcome of a cross-group transaction that was aborted because its route changed between two attempts."""
 EXTERNAL_REFUSALS: Final = {
     **{outcome: side for outcome, (_, side) in CONTROL_REFUSALS.items()},
     **{
@@ -38,7 +45,7 @@ def check_outcomes(facts: HistoryFacts, findings: CheckFindings) -> None:
     check_responses_agree(facts, findings)
     for payment in facts.payments:
         if payment.first_results is not None and payment.first_results[0].outcome != POSTED:
-            _check_refusal_reason(facts, periods, payment, payment.first_results, findings)
+            _check_refusal_reason(facts, periods, payment, findings)
 
 
 def check_responses_agree(facts: HistoryFacts, findings: CheckFindings) -> None:
@@ -104,10 +111,7 @@ def _must_share_timestamp(first: LegResult, later: LegResult) -> bool:
 
     A refusal's timestamp is comparable only within one group, because two groups may each have recorded the refusal.
     """
-    if later.outcome == POSTED:
-        return True
-    is_kept = later.outcome != ABORTED and not later.outcome.startswith(ID_REUSED_PREFIX)
-    return is_kept and later.replayed and later.group == first.group
+    return later.outcome == POSTED or (is_permanent(later) and later.replayed and later.group == first.group)
 
 
 def _comparable_outcomes(results: list[LegResult]) -> list[str]:
@@ -121,18 +125,10 @@ def _comparable_outcomes(results: list[LegResult]) -> list[str]:
 
 
 def _check_refusal_reason(
-    facts: HistoryFacts,
-    periods: ControlPeriods,
-    payment: ObservedPayment,
-    results: list[LegResult],
-    findings: CheckFindings,
+    facts: HistoryFacts, periods: ControlPeriods, payment: ObservedPayment, findings: CheckFindings
 ) -> None:
     """Check that a refusal has a plausible reason. Other modules check amounts, expiry times and locks."""
-    reasons = [
-        (leg, result.outcome)
-        for leg, result in zip(payment.legs, results, strict=True)
-        if result.outcome != "CHAIN_FAILED"
-    ]
+    reasons = [(leg, result.outcome) for leg, result in payment.leg_results if result.outcome != "CHAIN_FAILED"]
     if not reasons:
         findings.add(
             Promise.REFUSAL,
@@ -158,7 +154,7 @@ def _report_external_changes(facts: HistoryFacts, periods: ControlPeriods, findi
     refusal_counts = Counter(
         (getattr(leg, EXTERNAL_REFUSALS[result.outcome]), result.outcome)
         for payment in facts.payments
-        for leg, result in zip(payment.legs, payment.first_results or (), strict=False)
+        for leg, result in payment.leg_results
         if result.outcome in EXTERNAL_REFUSALS and not is_day_limit_refusal(facts, leg, result)
         if not is_payment_limit_refusal(facts, leg, result)
         if not (result.outcome in CONTROL_REFUSALS and list_causes(periods, payment, leg, result.outcome))

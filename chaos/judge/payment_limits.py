@@ -17,7 +17,7 @@ def check_payment_limits(facts: HistoryFacts, findings: CheckFindings) -> None:
         if payment.took_effect and exceeded:
             message = f"{payment} took effect, although its legs exceed the limit per payment of {min(exceeded)}"
             findings.add(Promise.LIMIT, message, payment.first_response_ns)
-        for leg, result in zip(payment.legs, payment.first_results or (), strict=False):
+        for leg, result in payment.leg_results:
             if is_payment_limit_refusal(facts, leg, result) and leg.debit not in exceeded:
                 message = f"{payment} was refused as {PAYMENT_LIMIT_EXCEEDED}, but it keeps the limit of {leg.debit}"
                 findings.add(Promise.REFUSAL, message, payment.first_response_ns)

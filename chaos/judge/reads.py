@@ -9,10 +9,9 @@ from collections.abc import Iterable
 from typing import Final
 
 from chaos.history import BALANCES, OWN, POST, STALE, ObservedBalance, RecordedCall, RecordedLeg
-from chaos.judge.facts import NEVER, POSTED, HistoryFacts, RunningTotal, moves_money, resolve_legs
+from chaos.judge.facts import NEVER, POSTED, SIDES, HistoryFacts, RunningTotal, moves_money, resolve_legs
 from chaos.judge.promises import CheckFindings, Promise
 
-SIDES: Final = ("debit", "credit")
 NS_PER_MS: Final = 10**6
 
 
@@ -48,31 +47,27 @@ def check_reads(facts: HistoryFacts, findings: CheckFindings) -> None:
     """Check every balance read against the bounds that the payments imply."""
     sums = compute_posted_bounds(facts)
     reads_by_account: dict[str, list[tuple[int, int, ObservedBalance]]] = {name: [] for name in facts.history.accounts}
-    for call in facts.answered_calls(BALANCES):
+    for call, name, balance in facts.iter_read_results(BALANCES):
         answered_ns = call.responded_ns or 0
-        for name, balance in zip(call.names, call.result, strict=True):
-            reads_by_account[name].append((call.sent_ns, answered_ns, balance))
-            if facts.history.accounts[name].is_limited and balance.available < 0 and name not in facts.forced_accounts:
-                findings.add(
-                    Promise.LIMIT,
-                    f"{name} exceeded its balance limit: it had {balance.available} available",
-                    answered_ns,
+        reads_by_account[name].append((call.sent_ns, answered_ns, balance))
+        if facts.history.accounts[name].is_limited and balance.available < 0 and name not in facts.forced_accounts:
+            findings.add(
+                Promise.LIMIT,
+                f"{name} exceeded its balance limit: it had {balance.available} available",
+                answered_ns,
+            )
+        _check_available_amount(name, balance, answered_ns, findings)
+        for side, total in zip(SIDES, balance[:2], strict=True):
+            total_min = sums[name, side].certain.before(call.sent_ns)
+            total_max = sums[name, side].possible.before(answered_ns)
+            if total < total_min:
+                message = (
+                    f"a read of {name} had {total} on its {side} side, but {total_min} had been acknowledged before it"
                 )
-            _check_available_amount(name, balance, answered_ns, findings)
-            for side, total in zip(SIDES, balance[:2], strict=True):
-                total_min = sums[name, side].certain.before(call.sent_ns)
-                total_max = sums[name, side].possible.before(answered_ns)
-                if total < total_min:
-                    message = (
-                        f"a read of {name} had {total} on its {side} side, "
-                        f"but {total_min} had been acknowledged before it"
-                    )
-                    findings.add(Promise.READ, message, answered_ns)
-                elif total > total_max:
-                    message = (
-                        f"a read of {name} had {total} on its {side} side, but no more than {total_max} was ever sent"
-                    )
-                    findings.add(Promise.MONEY, message, answered_ns)
+                findings.add(Promise.READ, message, answered_ns)
+            elif total > total_max:
+                message = f"a read of {name} had {total} on its {side} side, but no more than {total_max} was ever sent"
+                findings.add(Promise.MONEY, message, answered_ns)
     for name, reads in reads_by_account.items():
         _check_monotonic_reads(name, reads, findings)
     _check_weaker_reads(facts, sums, findings)
@@ -87,29 +82,25 @@ def _check_weaker_reads(
     that are older than its reported age. Debits are exempt from that, because another group may learn of them later.
     """
     own_totals = _sum_own_writes(facts)
-    for call in (*facts.answered_calls(OWN), *facts.answered_calls(STALE)):
+    for call, name, balance in facts.iter_read_results(OWN, STALE):
         answered_ns = call.responded_ns or 0
-        for name, balance in zip(call.names, call.result, strict=True):
-            if name in facts.multi_group_accounts:
-                continue
-            for side, total in zip(SIDES, balance[:2], strict=True):
-                total_min = 0
-                if call.operation == OWN:
-                    total_min = (
-                        own_totals[call.server_number, name, side].before(call.sent_ns)
-                        if (call.server_number, name, side) in own_totals
-                        else 0
-                    )
-                elif side == "credit" and balance.stale_ms is not None:
-                    since_ns = call.sent_ns - (balance.stale_ms + 1) * NS_PER_MS
-                    total_min = sums[name, side].certain.before(since_ns)
-                total_max = sums[name, side].possible.before(answered_ns)
-                if not total_min <= total <= total_max:
-                    message = (
-                        f"a read ({call.operation}) of {name} had {total} on its {side} side, outside the possible "
-                        f"range {total_min} to {total_max}"
-                    )
-                    findings.add(Promise.READ, message, answered_ns)
+        if name in facts.multi_group_accounts:
+            continue
+        for side, total in zip(SIDES, balance[:2], strict=True):
+            total_min = 0
+            if call.operation == OWN:
+                if own_total := own_totals.get((call.server_number, name, side)):
+                    total_min = own_total.before(call.sent_ns)
+            elif side == "credit" and balance.stale_ms is not None:
+                since_ns = call.sent_ns - (balance.stale_ms + 1) * NS_PER_MS
+                total_min = sums[name, side].certain.before(since_ns)
+            total_max = sums[name, side].possible.before(answered_ns)
+            if not total_min <= total <= total_max:
+                message = (
+                    f"a read ({call.operation}) of {name} had {total} on its {side} side, outside the possible "
+                    f"range {total_min} to {total_max}"
+                )
+                findings.add(Promise.READ, message, answered_ns)
 
 
 def _sum_own_writes(facts: HistoryFacts) -> dict[tuple[int, str, str], RunningTotal]:

@@ -6,11 +6,10 @@ from dataclasses import dataclass
 from typing import Final
 
 from chaos.history import BALANCES, EVENTS, HOLDS, LOCK, LOOKUPS, POST, HistoryNote, RecordedCall
-from chaos.judge.facts import HistoryFacts
+from chaos.judge.facts import NS_PER_S, HistoryFacts
 
 PROMPT_S_MAX: Final = 1
 """A request counts as available if it gets a result, which may be a refusal, within this time."""
-NS_PER_S: Final = 10**9
 _FAILED_GROUP: Final = re.compile(r"\ball of group (\d+)$")
 
 
@@ -70,13 +69,12 @@ def _find_accounts_outside(facts: HistoryFacts, group: int, start_ns: int, end_n
     A split account has a bucket in every group.
     """
     before, after = dict[str, bool](), dict[str, bool]()
-    for call in facts.answered_calls(BALANCES):
-        for name, balance in zip(call.names, call.result, strict=True):
-            is_outside = balance.overdraft is not None and balance.group not in (None, group)
-            if call.sent_ns < start_ns:
-                before[name] = is_outside
-            elif call.sent_ns >= end_ns:
-                after.setdefault(name, is_outside)
+    for call, name, balance in facts.iter_read_results(BALANCES):
+        is_outside = balance.overdraft is not None and balance.group not in (None, group)
+        if call.sent_ns < start_ns:
+            before[name] = is_outside
+        elif call.sent_ns >= end_ns:
+            after.setdefault(name, is_outside)
     return {name for name in before | after if before.get(name, True) and after.get(name, True)}
 
 

@@ -5,10 +5,9 @@ from dataclasses import dataclass
 from typing import Final
 
 from chaos.history import RECOVERED, REMARK, UNDONE, UNREPAIRED, HistoryNote
-from chaos.judge.facts import NEVER, HistoryFacts, ObservedPayment
+from chaos.judge.facts import NEVER, NS_PER_S, HistoryFacts, ObservedPayment
 from chaos.report.availability import Availability, measure_availability
 
-NS_PER_S: Final = 10**9
 LATENCY_DIGITS: Final = 4
 INSTANT_S_MAX: Final = 0.05
 """A fault that takes at most this long, such as a kill, is labelled only with its recovery time."""

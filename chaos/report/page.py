@@ -6,7 +6,7 @@ from typing import Final
 
 from chaos.history import POST, History
 from chaos.judge import CheckResult, Verdict
-from chaos.report.fault_impacts import NS_PER_S
+from chaos.judge.facts import NS_PER_S
 from chaos.report.summary import RunSummary, format_report_lines, format_verdict
 from operations.files.html_report import render_document, render_key_value_table
 from operations.files.plots import Axes, PlotSeries, ShadedBand, TimelineBar, plot, plot_bars

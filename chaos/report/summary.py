@@ -11,9 +11,9 @@ from typing import Final
 from chaos.fault_injection.kinds import GRACEFUL_RESTART
 from chaos.history import UNREPAIRED, History
 from chaos.judge import CheckResult, Promise, Verdict
-from chaos.judge.facts import ObservedPayment
+from chaos.judge.facts import NS_PER_S, ObservedPayment
 from chaos.report.explanations import explain_fault, explain_refusal
-from chaos.report.fault_impacts import LATENCY_DIGITS, NS_PER_S, FaultImpact, measure_fault_impacts
+from chaos.report.fault_impacts import LATENCY_DIGITS, FaultImpact, measure_fault_impacts
 
 SKIPPED_LINES_SHOWN_MAX: Final = 5
 
@@ -247,7 +247,7 @@ def _format_waits(kind: FaultKindSummary) -> str:
 def _find_longest_gap(history: History) -> tuple[float, float]:
     """Return the length and start time, in seconds, of the longest period with waiting requests and no response."""
     over_ns = history.ended_ns if history.load_ended_ns is None else history.load_ended_ns
-    moments: list[tuple[int, bool]] = []
+    moments = [(over_ns, True)]  # The end of the load closes the last gap.
     for call in history.calls:
         moments.append((call.sent_ns, False))
         if call.result is not None and call.responded_ns is not None:
@@ -261,6 +261,4 @@ def _find_longest_gap(history: History) -> tuple[float, float]:
             since_ns = None
         elif since_ns is None:
             since_ns = moment_ns
-    if since_ns is not None and over_ns - since_ns > longest_ns:
-        longest_ns, at_ns = over_ns - since_ns, since_ns
     return longest_ns / NS_PER_S, at_ns / NS_PER_S

@@ -1,15 +1,12 @@
 """Runs the search for a serial order, and words its counterexamples."""
 
 from math import inf
-from typing import Final
 
-from chaos.judge.facts import HistoryFacts
+from chaos.judge.facts import NS_PER_S, HistoryFacts
 from chaos.judge.promises import CheckFindings, Promise, SerialCoverage
 from chaos.judge.serializability.model import LedgerModel
 from chaos.judge.serializability.operations import Condition
 from chaos.judge.serializability.search import Excerpt, OrderSearch
-
-NS_PER_S: Final = 10**9
 
 
 def check_serial_order(facts: HistoryFacts, findings: CheckFindings) -> None:

@@ -10,6 +10,7 @@ The counters ignore expiries. A condition allows for them instead (see `Reservat
 
 from collections import Counter, defaultdict
 from collections.abc import Iterator
+from itertools import starmap
 from math import inf
 from typing import Final
 
@@ -83,9 +84,7 @@ class LedgerModel:
             if payment.responses or payment.may_have_posted:
                 yield self._translate_payment(payment)
         yield from map(self._translate_balances, self._facts.answered_calls(BALANCES))
-        for call in (*self._facts.answered_calls(HOLDS), *self._facts.answered_calls(LOOKUPS)):
-            for id, result in zip(call.names, call.result, strict=True):
-                yield self._translate_lookup(call, id, result)
+        yield from starmap(self._translate_lookup, self._facts.iter_read_results(HOLDS, LOOKUPS))
 
     def _require(self, operation: Operation, counter: CounterKey, low: float, high: float) -> None:
         """Add a condition on the value of a counter after the expiries and the operation's changes so far."""
@@ -288,17 +287,12 @@ def _find_changed_accounts(facts: HistoryFacts) -> set[str]:
     """Return the accounts whose versions show an update from outside the run, which may have changed their limits."""
     updates = {(call.names[0], call.update.version) for call in facts.history.calls if call.update}
     update_counts = Counter(name for name, _ in updates)
-    return {
-        name
-        for call in facts.answered_calls(BALANCES)
-        for name, balance in zip(call.names, call.result, strict=True)
-        if balance.version > 1 + update_counts[name]
-    }
+    return {name for _, name, balance in facts.iter_read_results(BALANCES) if balance.version > 1 + update_counts[name]}
 
 
 def _describe(payment: ObservedPayment) -> str:
     return "; ".join(
         f"{leg.kind} {leg.id} of {leg.amount} from {leg.debit} to {leg.credit}"
         f"{leg.flags and f' ({leg.flags})'}: {result.outcome}"
-        for leg, result in zip(payment.legs, payment.first_results or (), strict=False)
+        for leg, result in payment.leg_results
     )

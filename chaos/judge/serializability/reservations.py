@@ -2,12 +2,9 @@
 
 from bisect import bisect_right
 from collections import defaultdict
-from typing import Final
 
 from chaos.history import BALANCES, RecordedLeg
-from chaos.judge.facts import NEVER, HistoryFacts, ObservedPayment, RunningTotal
-
-SIDES: Final = ("debit", "credit")
+from chaos.judge.facts import NEVER, SIDES, HistoryFacts, ObservedPayment, RunningTotal
 
 
 class ReservationEffects:
