@@ -73,15 +73,6 @@ class BackupResult(NamedTuple):
     """The error for each group that had no leader. The records that its replicas had logged were still copied."""
 
 
-class _JournalPage(NamedTuple):
-    """One page of a journal, as a replica returned it."""
-
-    blocks: memoryview
-    """The journal bytes in this page. Empty if the replica has nothing after the requested offset yet."""
-    saved_log_index: int
-    """The log index up to which the replica had saved its journal."""
-
-
 class JournalCopier:
     """Copies the journals of all groups into an archive. Use it on a single event loop."""
 
@@ -182,16 +173,15 @@ class JournalCopier:
             ),
             return_exceptions=True,  # Ensures that no task is still writing when this returns.
         )
-        leaderless_errors = {
+        failures: dict[int, str | EngineStopped] = {
             group.group: mark for group, mark in zip(groups, marks, strict=True) if isinstance(mark, str)
         }
-        failures = dict[int, str | EngineStopped](leaderless_errors)
         for group, failure in zip(groups, results, strict=True):
             if (
                 isinstance(failure, EngineStopped)
                 and not isinstance(failure, BucketFailed)
                 and failure.code is ExitCode.UNREACHABLE
-                and group.group in leaderless_errors
+                and group.group in failures
             ):
                 failures[group.group] = failure  # Still commit the other groups' data.
             elif failure is not None:
@@ -382,17 +372,18 @@ class JournalCopier:
         writer.discard_partial_block()
         if not writer.cursor.log_index and not self._copies_cold:
             await self._refer_to_cold_objects(address, group, writer)
-        page = await self._prefetch_page(address, group, writer.cursor, until_index)
-        while page.blocks:
-            next_page = self._prefetch_page(address, group, _advance_cursor(writer.cursor, page.blocks), until_index)
+        blocks, saved_log_index = await self._fetch_page(address, group, writer.cursor, until_index)
+        while blocks:
+            next_offset = _advance_cursor(writer.cursor, blocks)
+            next_page = asyncio.create_task(self._fetch_page(address, group, next_offset, until_index))
             try:
-                await asyncio.to_thread(writer.add, page.blocks)
-                page = await next_page
+                await asyncio.to_thread(writer.add, blocks)
+                blocks, saved_log_index = await next_page
             finally:
                 next_page.cancel()
             if until_index and writer.cursor.log_index >= until_index:
                 return True
-        if writer.cursor.log_index < until_index <= page.saved_log_index:  # Its later blocks lie at earlier positions.
+        if writer.cursor.log_index < until_index <= saved_log_index:  # Its later blocks lie at earlier positions.
             raise build_diverged_error(
                 f"group {group} has fewer journal rows at log index {until_index} than its archive has"
             )
@@ -414,10 +405,14 @@ class JournalCopier:
                 return
             request.position, request.after_log_index = objects[-1].end
 
-    def _prefetch_page(
+    async def _fetch_page(
         self, address: str, group: int, offset: JournalCopyCursor, until_index: int
-    ) -> asyncio.Future[_JournalPage]:
-        """Start fetching the journal page after `offset` from a replica."""
+    ) -> tuple[memoryview, int]:
+        """Return a replica's journal page after `offset`, and the log index up to which it has saved its journal.
+
+        The page is empty if the replica has nothing after `offset` yet. It is a memoryview, because the generated
+        protobuf class would copy megabytes.
+        """
         request = ReadJournalRequest(
             cluster_id=self._cluster_id,
             group=group,
@@ -426,14 +421,7 @@ class JournalCopier:
             skip_bytes=offset.skip_bytes,
             until_log_index=until_index,
         )
-        return asyncio.ensure_future(self._fetch_page(address, group, request))
-
-    async def _fetch_page(self, address: str, group: int, request: ReadJournalRequest) -> _JournalPage:
-        """Fetch one journal page from a replica.
-
-        Its bytes are returned as a memoryview, because the generated protobuf class would copy megabytes.
-        """
-        return _JournalPage(*decode_page(await self._call_read_journal(address, group, request)))
+        return decode_page(await self._call_read_journal(address, group, request))
 
     def _call_read_journal(self, address: str, group: int, request: ReadJournalRequest) -> Coroutine[None, None, bytes]:
         return self._clients[group].call_replica(address, READ_JOURNAL, request.SerializeToString(), PAGE_TIMEOUT_S)

@@ -131,10 +131,8 @@ class EntryConverter:
         return Chunk(lines, dict(zip(self._layout.sources, zip(*rows, strict=True), strict=True)), self._layout)
 
     def _join_cells(self, leg: Leg, index: int) -> str:
-        field, cells = (
-            self.fields[index],
-            dict.fromkeys(filter(None, (leg.debit.cells[index], leg.credit.cells[index]))),
-        )
+        field = self.fields[index]
+        cells = dict.fromkeys(filter(None, (leg.debit.cells[index], leg.credit.cells[index])))
         if len(cells) > 1 and field != "description" and not field.startswith(METADATA_PREFIX):
             raise ValueError(
                 f"lines {leg.debit.line} and {leg.credit.line} become one transfer, but their {field} is "

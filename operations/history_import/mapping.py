@@ -26,9 +26,9 @@ class FileKind(StrEnum):
     BALANCES = "balances"
 
 
-_SHARED_FIELDS: Final = ("id", "ledger", "code", "reference", "description")
+SHARED_FIELDS: Final = ("id", "ledger", "code", "reference", "description")
 _PAYMENT_FIELDS: Final = (
-    *_SHARED_FIELDS,
+    *SHARED_FIELDS,
     *("booked_at", "debit", "credit", "account", "counterparty", "side"),
     *("amount", "amount_minor", "value_date", "force"),
 )
@@ -36,7 +36,7 @@ STATE_FIELDS: Final = ("status", "debit_block", "credit_block")
 ID_FIELDS: Final = frozenset({"id", "entry", "debit", "credit", "account", "counterparty", "reverses"})
 FIELDS: Final = {
     FileKind.ACCOUNTS: (
-        *_SHARED_FIELDS,
+        *SHARED_FIELDS,
         "name",
         "owner",
         "opened_at",

@@ -196,7 +196,7 @@ class FileReader:
             if export is None:
                 check_columns(table, self._files.formats, self._directory)
         except UnprovenRowsError as error:
-            if kind not in (FileKind.TRANSFERS, FileKind.ENTRIES) or not self._files.paths.get(FileKind.BALANCES):
+            if kind not in HISTORY_KINDS or not self._files.paths.get(FileKind.BALANCES):
                 raise
             self._problems.add_doubt(str(path), str(error), list_details(error))
         order = FileOrder(not self._files.sorts and self._files.order != NEWEST_FIRST, self.latest_ns)

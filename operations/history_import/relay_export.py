@@ -10,17 +10,16 @@ from typing import Any, Final
 
 from operations.files.decisions import Decisions
 from operations.files.errors import MatchingError
-from operations.history_import.mapping import METADATA_PREFIX, FileKind, Layout, Source
+from operations.history_import.mapping import METADATA_PREFIX, SHARED_FIELDS, FileKind, Layout, Source
 from operations.history_import.parquet import ParquetReader, is_parquet
 from postingengine.common.account_settings import OVERDRAFT_UNCHANGED
 
 Event = dict[str, Any]
 _SIGNATURE: Final = frozenset({"kind", "flags", "timestamp", "asked_by", "group", "position", "reference_text"})
-_SHARED_FIELDS: Final = ("id", "ledger", "code", "reference", "description")
 _FIELDS: Final = {
-    FileKind.ACCOUNTS: (*_SHARED_FIELDS, "name", "owner", "opened_at", "limit", "overdraft_minor", "status"),
+    FileKind.ACCOUNTS: (*SHARED_FIELDS, "name", "owner", "opened_at", "limit", "overdraft_minor", "status"),
     FileKind.TRANSFERS: (
-        *_SHARED_FIELDS,
+        *SHARED_FIELDS,
         "booked_at",
         "debit",
         "credit",

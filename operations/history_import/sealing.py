@@ -34,11 +34,9 @@ class BatchSealer:
 
     def __init__(self, batch: BatchFiles, group: int, hash_seed: int) -> None:
         self._hash_seed = hash_seed
-        self.ring, self.plain_names, self.sealed_names = (
-            KeyFile(batch.folder).ring,
-            batch.read_names(),
-            dict[bytes, str](),
-        )
+        self.ring = KeyFile(batch.folder).ring
+        self.plain_names = batch.read_names()
+        self.sealed_names = dict[bytes, str]()
         """`sealed_names` and `plain_names` hold the name that each account command sets, by the id of that command."""
         self._account_texts = defaultdict[bytes, dict[bytes, bytes]](dict)
         """The sealed texts of accounts, by the plain text's key and by the account's id."""

@@ -125,10 +125,9 @@ class Table:
         plain_titles = list(map(normalize_title, names))
         if repeated := [title for title in self.layout.titles if plain_titles.count(title) > 1]:
             raise MatchingError(f"the file has several columns {min(repeated)!r}: rename all but one")
-        self._all_titles = titles
-        self.names = {title: name or title for title, name in zip(self._all_titles, names, strict=True)}
+        self.names = {title: name or title for title, name in zip(titles, names, strict=True)}
         """The name of each column as the file writes it, by normalized title."""
-        self.missing_titles = sorted(layout.titles.difference(self._all_titles, [LINE_TITLE]))
+        self.missing_titles = sorted(layout.titles.difference(titles, [LINE_TITLE]))
         """The columns of the mapping, if the file has none of them and is therefore read by its default titles."""
         self.ignored_columns = [name for name in names if name and normalize_title(name) not in self.layout.titles]
         self._text_titles = {
@@ -156,7 +155,7 @@ class Table:
 
     def read_all_columns(self) -> Iterator[Chunk]:
         """Yield the rows of `read_chunks` with the ignored columns too."""
-        return self._read_chunks(self._all_titles, lambda _: None, LineTally())
+        return self._read_chunks(list(self.names), lambda _: None, LineTally())
 
     def _read_chunks(self, titles: Sequence[str], report: Callable[[str], None], tally: LineTally) -> Iterator[Chunk]:
         decisions, mapped_titles = self.layout.decisions, self.layout.titles
@@ -239,7 +238,7 @@ class Table:
         return next((title for field in fields if field in sources for title in sources[field].titles), None)
 
     def _read_csv(self, selected: Sequence[str], report: Callable[[str], None], tally: LineTally) -> Iterator[Chunk]:
-        titles, amount_title = self._all_titles, self._find_title("amount", "balance", "overdraft")
+        titles, amount_title = list(self.names), self._find_title("amount", "balance", "overdraft")
         rules = TableRules(
             allows_repeated_header=True,
             allows_padding=False,
@@ -262,7 +261,7 @@ class Table:
         tally.line_count = reader.line_count
 
     def _read_parquet(self, reader: ParquetReader, titles: Sequence[str], tally: LineTally) -> Iterator[Chunk]:
-        names = dict(zip(self._all_titles, reader.names, strict=True))
+        names = dict(zip(self.names, reader.names, strict=True))
         ignored_names = {names[title] for title in titles if title not in self.layout.titles}
         for numbers, columns in reader.read_chunks([names[title] for title in titles], ignored_names):
             tally.line_count += len(numbers)
