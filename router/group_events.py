@@ -235,7 +235,7 @@ class GroupEventStream:
         if fault is not None and fault.code == faults.INVALID_ARGUMENT:
             raise CallFailed(fault)
         self._fault = fault or self._fault
-        has_leader_hint = fault is not None and fault.leader in self._client.addresses and fault.leader != self._address
-        self._address = (
-            fault.leader if fault is not None and has_leader_hint else self._client.next_address(self._address)
-        )
+        if fault is not None and fault.leader in self._client.addresses and fault.leader != self._address:
+            self._address = fault.leader
+        else:
+            self._address = self._client.next_address(self._address)

@@ -59,9 +59,7 @@ class TokenVerifier:
         if self._keys is not self._source.keys:
             self._keys, self._cache = self._source.keys, {}
         if authorization[: len(BEARER)].lower() != BEARER:
-            raise CallFailed(
-                _invalid_token_fault("this port requires a token; send the metadata `authorization: Bearer TOKEN`")
-            )
+            raise _build_token_error("this port requires a token; send the metadata `authorization: Bearer TOKEN`")
         token = authorization[len(BEARER) :].strip()
         identity = self._cache.get(token)
         if identity is None or identity.expires_s <= time.time():
@@ -84,15 +82,13 @@ class TokenVerifier:
                 (reason for kind, reason in _ERROR_EXPLANATIONS.items() if isinstance(error, kind)),
                 f"cannot be read ({error})",
             )
-            raise CallFailed(_invalid_token_fault(f"the token {reason}")) from error
+            raise _build_token_error(f"the token {reason}") from error
         if not _is_access_token(jwt.get_unverified_header(token), claims):
             message = "the token is not an access token, but for example a logout token: send an access token"
-            raise CallFailed(_invalid_token_fault(message))
+            raise _build_token_error(message)
         if not claims["sub"]:
-            raise CallFailed(
-                _invalid_token_fault(
-                    "the token does not name a caller: its `sub` is empty, so request a token with a subject"
-                )
+            raise _build_token_error(
+                "the token does not name a caller: its `sub` is empty, so request a token with a subject"
             )
         return TokenClaims(str(claims["sub"]), float(claims["exp"]) + CLOCK_SKEW_S)
 
@@ -153,5 +149,5 @@ def _is_access_token(header: dict[str, Any], claims: dict[str, Any]) -> bool:
     )
 
 
-def _invalid_token_fault(message: str) -> Fault:
-    return Fault(UNAUTHENTICATED, Reason.TOKEN_INVALID, message)
+def _build_token_error(message: str) -> CallFailed:
+    return CallFailed(Fault(UNAUTHENTICATED, Reason.TOKEN_INVALID, message))

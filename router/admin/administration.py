@@ -63,7 +63,7 @@ class AdminHandlers:
             **settings.get_settings_handlers(),
             "ReadSettings": settings.read,
         }
-        return build_handlers(by_name, self._limits) | {"ChangeRoles": partial(self._change_roles, settings)}
+        return build_handlers(by_name, self._limits) | {"ChangeRoles": self._change_roles}
 
     async def _describe(
         self, request: messages.DescribeClusterRequest, caller: CallerContext
@@ -78,9 +78,9 @@ class AdminHandlers:
         description.router_capacities.extend(build_capacity_messages(self._list_capacities()))
         return description
 
-    async def _change_roles(self, settings: ClusterSettingsHandlers, request: bytes, context: ServerContext) -> bytes:
+    async def _change_roles(self, request: bytes, context: ServerContext) -> bytes:
         """Change the roles in all groups, and refresh this router's copy so that the change applies immediately."""
-        change = partial(settings.change_roles, asker=get_caller_identity(context))
+        change = partial(self.settings.change_roles, asker=get_caller_identity(context))
         response = await build_handlers({"ChangeRoles": change}, self._limits)["ChangeRoles"](request, context)
         await self._directory.refresh()
         return response

@@ -10,6 +10,7 @@ import re
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from copy import deepcopy
 from functools import partial
+from itertools import batched
 from typing import Final
 
 import grpc
@@ -303,8 +304,7 @@ class ClusterStatusReader:
         transactions = [transaction for transaction in all_transactions if transaction.decider == coordinator]
         ids = [transfer_id for transaction in transactions for transfer_id in ids_to_look_up(transaction)]
         responses, call_group = dict[bytes, TransferAnswer](), self.fan_out.bind_caller(caller, ALLOW_PARTIAL)
-        for start_index in range(0, len(ids), IDS_PER_CALL_MAX):
-            chunk = ids[start_index : start_index + IDS_PER_CALL_MAX]
+        for chunk in batched(ids, IDS_PER_CALL_MAX, strict=False):
             lookup = call_group("GetTransfers", coordinator, GetTransfersRequest(ids=chunk), GetTransfersResponse)
             result = await result_or_fault(lookup)
             if isinstance(result, Fault):

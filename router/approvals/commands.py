@@ -21,6 +21,7 @@ from engine.core.roles import ALL_LEDGERS, Role, rebind_name
 from engine.messages.account_codec import encode_accounts, encode_updates
 from engine.messages.batch import batch_from_request, find_item_faults, refuse_commands, require_count
 from engine.payments.requests import list_moved_accounts
+from engine.reading.read_checks import require_transfer_id
 from engine.rpc.faults import CallFailed, Reason, invalid
 from engine.settings.days import is_known_zone, parse_day
 from engine.settings.ledgers import require_code
@@ -29,7 +30,6 @@ from postingengine.v1.account_pb2 import Account, AccountUpdate
 from postingengine.v1.payment_pb2 import Payment
 from postingengine.v1.transfer_pb2 import TRANSFER_FLAG_FORCE, TRANSFER_FLAG_LIMIT_EXEMPT, Transfer
 
-ID_BYTES: Final = 16
 SALT_BYTES: Final = 16
 DIGEST_BYTES: Final = 16
 REASON_BYTES_MAX: Final = 500
@@ -37,13 +37,6 @@ _FORCE_FLAGS: Final = frozenset({TRANSFER_FLAG_FORCE, TRANSFER_FLAG_LIMIT_EXEMPT
 _CALL_OPTIONS: Final = frozenset({"attempt", "shared", "with_balances", "only_named_callers", "changed_by"})
 """The fields of a command that describe a call instead of its effect. A proposal drops them."""
 _ERASABLE_TEXTS: Final = frozenset({"reason", "description", "metadata", "name", "debit_block", "credit_block"})
-
-
-def require_id(id: bytes) -> None:
-    """Raise `CallFailed` unless `id` can be the id of a proposal."""
-    if len(id) != ID_BYTES or not any(id):
-        message = f"id must be {ID_BYTES} bytes and not all zeros; got {len(id)} bytes"
-        raise CallFailed(invalid(Reason.ID_LENGTH_INVALID, message, field="id"))
 
 
 def require_reason(reason: str) -> None:
@@ -55,7 +48,7 @@ def require_reason(reason: str) -> None:
 
 def normalize_request(request: api.ProposeRequest, proposer: str) -> None:
     """Check the form of a request, and reduce it to what the approver sees. Raises `CallFailed`."""
-    require_id(request.id)
+    require_transfer_id(request.id)
     request.DiscardUnknownFields()
     if (kind := request.command.WhichOneof("request")) is None:
         message = f"command is required: set one of {', '.join(ProposalKind)}"

@@ -27,6 +27,7 @@ from engine.payments.groups import PaymentCluster
 from engine.peer.v1.peer_service_pb2 import ChangeProposalsRequest, ChangeProposalsResponse
 from engine.process.capacities import PROPOSALS_RESOURCE
 from engine.reading.page_tokens import invalid_token_error, make_token, read_token, resolve_page_size, token_arguments
+from engine.reading.read_checks import require_transfer_id
 from engine.rpc.faults import (
     PROPOSAL_KEY_MISSING,
     PROPOSAL_NOT_FOUND,
@@ -48,7 +49,6 @@ from router.approvals.commands import (
     list_rights,
     normalize_request,
     read_request,
-    require_id,
     require_reason,
 )
 from router.approvals.runner import CommandRunner
@@ -127,7 +127,7 @@ class ProposalHandlers:
         self, identity: CallerIdentity | None, request: api.DecideProposalRequest, caller: CallerContext
     ) -> api.DecideProposalResponse:
         name = _get_name(identity)
-        require_id(request.id)
+        require_transfer_id(request.id)
         if not request.decision:
             message = "decision is required: set it to approve or to reject"
             raise CallFailed(invalid(Reason.REQUEST_INVALID, message, field="decision"))
@@ -157,7 +157,7 @@ class ProposalHandlers:
         self, identity: CallerIdentity | None, request: api.ListProposalsRequest, caller: CallerContext
     ) -> api.ListProposalsResponse:
         if request.id:
-            require_id(request.id)
+            require_transfer_id(request.id)
         size, arguments = min(resolve_page_size(request.page_size), PAGE_SIZE_MAX), token_arguments(request)
         before_number = read_token(request.page_token, arguments)[0] if request.page_token else 0
         if not isinstance(before_number, int) or before_number < 0:
@@ -194,7 +194,8 @@ class ProposalHandlers:
         while self._directory.config.standby is None:
             await asyncio.sleep(PLACEMENT_REFRESH_S)
             try:
-                if self._has_pending_proposals():
+                # The replicas report pending proposals, so a cluster without them pays for no request.
+                if self._directory.reports_resource(self._directory.groups[0], PROPOSALS_RESOURCE):
                     caller = CallerContext(now_s() + BACKGROUND_TIMEOUT_S)
                     approved = await self._read(caller, PAGE_SIZE_MAX, states=[ProposalState.APPROVED])
                     await asyncio.gather(*map(self._finish_in_background, approved))
@@ -202,10 +203,6 @@ class ProposalHandlers:
                 LOG.info("the check of pending proposals is postponed: %s", error)
             except Exception:  # Keep the loop alive, because the next response may be valid.
                 LOG.exception("approved proposals could not be finished; if this repeats, report it as a bug")
-
-    def _has_pending_proposals(self) -> bool:
-        """Return whether a replica has reported pending proposals, which costs a cluster without them no request."""
-        return self._directory.reports_resource(self._directory.groups[0], PROPOSALS_RESOURCE)
 
     async def _finish_in_background(self, proposal: Proposal) -> None:
         try:

@@ -290,9 +290,7 @@ class BucketManager:
         """Read from a group how much is left of reservations or reversible transfers. Raises `CallFailed`."""
         data = await self._call(group, GET_TRANSFERS, GetTransfersRequest(ids=ids), deadline_s)
         response = GetTransfersResponse.FromString(data)
-        stored_transfers = (
-            transfer.stored for transfer in response.transfers if transfer.WhichOneof("answer") == "stored"
-        )
+        stored_transfers = (transfer.stored for transfer in response.transfers if transfer.HasField("stored"))
         return {transfer.transfer.id: _remaining_amount(transfer) for transfer in stored_transfers}
 
     async def _read(

@@ -7,6 +7,7 @@ A round lists buckets only in the sections whose digests differ between groups, 
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence, Set
+from itertools import batched
 from typing import Final
 
 import numpy as np
@@ -142,8 +143,7 @@ class SplitMaintenance:
                 for account, newest_version in self._versions[section].items()
                 if versions.get(account, 0) < newest_version and account in self._buckets.map
             ]
-            for start_index in range(0, len(outdated_accounts), BUCKETS_PER_REQUEST_MAX):
-                accounts = outdated_accounts[start_index : start_index + BUCKETS_PER_REQUEST_MAX]
+            for accounts in batched(outdated_accounts, BUCKETS_PER_REQUEST_MAX, strict=False):
                 await self._buckets.sync_buckets({group: accounts}, deadline_s)
         except CallFailed as error:
             logger.info("could not create the missing buckets of group %d in this round: %s", group, error)

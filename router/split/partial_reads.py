@@ -8,6 +8,7 @@ reading. Money in transit can be omitted, but is never counted twice.
 
 from collections.abc import Callable, Iterable, Sequence
 from copy import deepcopy
+from itertools import batched
 from typing import Final
 
 from engine.messages.message_codec import encode_available
@@ -86,10 +87,8 @@ class PartialBucketReader:
     async def _read_group(self, group: int, ids: Sequence[bytes]) -> list[AccountAnswer]:
         call_group = self._bind_caller(self._caller._replace(deadline_s=self._choose_deadline_s()))
         responses = list[AccountAnswer]()
-        for start in range(0, len(ids), _IDS_PER_REQUEST):
-            request = GetAccountsRequest(
-                ids=ids[start : start + _IDS_PER_REQUEST], consistency=_STALE, with_buckets=True
-            )
+        for chunk in batched(ids, _IDS_PER_REQUEST, strict=False):
+            request = GetAccountsRequest(ids=chunk, consistency=_STALE, with_buckets=True)
             responses += (await call_group("GetAccounts", group, request, GetAccountsResponse)).accounts
         return responses
 

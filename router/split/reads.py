@@ -387,10 +387,11 @@ class SplitAccountReader:
         if request.basis != Basis.BASIS_VALUE and not is_stale and has_passed(until_ns):
             return until_ns
         time_request = GetAccountsRequest(consistency=request.consistency)
-        responses = await _read_from_groups(
-            {group: [request.account] for group in self._groups()}, time_request, call_group
-        )
-        return max(_read_times(responses[request.account].values()))
+        return await self._read_newest_time(request.account, time_request, call_group)
+
+    async def _read_newest_time(self, account: bytes, template: GetAccountsRequest, call_group: CallGroup) -> int:
+        responses = await _read_from_groups({group: [account] for group in self._groups()}, template, call_group)
+        return max(_read_times(responses[account].values()))
 
     async def _require_reached(
         self,
@@ -403,11 +404,9 @@ class SplitAccountReader:
 
         Each group then returns its own present, so the responses are from different instants.
         """
-        if all(response.read_at.as_of < snapshot_ns - AWAITED_NS_MAX for response in responses):
-            ids_by_group = {group: [account] for group in self._groups()}
-            current = await _read_from_groups(ids_by_group, _LINEARIZABLE_READ, call_group)
-            if max(_read_times(current[account].values())) < snapshot_ns:
-                raise CallFailed(_TIME_NOT_REACHED)
+        is_far_ahead = all(response.read_at.as_of < snapshot_ns - AWAITED_NS_MAX for response in responses)
+        if is_far_ahead and await self._read_newest_time(account, _LINEARIZABLE_READ, call_group) < snapshot_ns:
+            raise CallFailed(_TIME_NOT_REACHED)
 
     async def _opening_cursors(
         self, groups: Iterable[int], request: ListEntriesRequest, until_ns: int, call_group: CallGroup
