@@ -324,8 +324,9 @@ class EventStreams:
                 LOG.warning(STALL_WARNING, status.message)
             if places:
                 request.ClearField("from_time")
-                del request.groups[:], request.begin[:]
-                _resume_at(request, places)
+                del request.begin[:]
+                request.groups[:] = places
+                _add_places(request, places)
             self._endpoints.fail_over(endpoint)
             await asyncio.sleep(pause)
 
@@ -424,12 +425,6 @@ def request_of(begin: Begin, wanted: Wanted) -> SubscribeRequest:
     elif begin is not None:
         request.from_time = time_ns(begin, "begin")
     return request
-
-
-def _resume_at(request: SubscribeRequest, places: Mapping[int, Place]) -> None:
-    """Make a subscribe request resume at the journal positions in `places`, and limit it to the groups listed there."""
-    request.groups[:] = places
-    _add_places(request, places)
 
 
 def _add_places(request: SubscribeRequest, places: Mapping[int, Place]) -> None:

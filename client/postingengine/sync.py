@@ -653,7 +653,7 @@ class _BlockingReader(Reader):
             if not result.is_transient or left_s < SHORT_ATTEMPT_S:
                 raise fault_of(result, outcome_unknown=False, attempts=1)
             direct.leave_router()  # The background client backs off, and may find a better router.
-        response = self._client._call(self._read_on_loop(path, request, kind, left_s), left_s)
+        response = self._client._call(self._client._client._read(path, request, kind, left_s), left_s)
         loop_state = self._client._client._loop_state
         if loop_state is not None and not self._client._is_closed:
             endpoint = loop_state.endpoints.current
@@ -663,9 +663,3 @@ class _BlockingReader(Reader):
                 finally:
                     direct.release()
         return response
-
-    async def _read_on_loop[ResponseType: Message](
-        self, path: str, request: Message, kind: type[ResponseType], timeout_s: float
-    ) -> ResponseType:
-        client = self._client._client
-        return await client._get_reader().read(path, request, kind, client._deadline_s(timeout_s))
