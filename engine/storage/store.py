@@ -282,10 +282,12 @@ class Store:
 
     def add_copied_tables(self, span: BlockSpan) -> None:
         """Update the annotations and payments in memory for blocks that this store receives instead of log records."""
-        for kind, table in ((RecordKind.ANNOTATIONS, self.annotations), (RecordKind.PAYMENTS, self.payments)):
-            indexes = find_payloads(span, kind)
-            for index, payload in zip(indexes.tolist(), span.extras(indexes), strict=True):
-                table.apply(payload, span.timestamps_ns.item(index))
+        indexes = find_payloads(span, RecordKind.ANNOTATIONS)
+        for index, payload in zip(indexes.tolist(), span.extras(indexes), strict=True):
+            self.annotations.apply(payload, span.timestamps_ns.item(index), span.versions.item(index))
+        indexes = find_payloads(span, RecordKind.PAYMENTS)
+        for index, payload in zip(indexes.tolist(), span.extras(indexes), strict=True):
+            self.payments.apply(payload, span.timestamps_ns.item(index))
 
     def append_spans(self, spans: Sequence[BlockSpan]) -> None:
         """Write verified blocks that no state machine has applied to this store, in one synced transaction."""

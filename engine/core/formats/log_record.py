@@ -94,6 +94,7 @@ write version 23 or 24 for all transfers, account commands and ordinary steps. U
     A condition waits only for amounts that could change its result, and locks one side (`engine.core.conditions`).
     Rows may have the options of `engine.core.scheme_options`, and a REMAINDER leg may cap its part of a payment.
 24. The rules of version 23. Leaders write it after their group has reached format level 13. PAYMENTS records need it.
+    An ANNOTATIONS record also lists the leaves of its copies (`engine.storage.annotations.tables`).
 """
 
 import struct

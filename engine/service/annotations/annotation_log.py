@@ -17,7 +17,7 @@ from engine.core.annotations import (
     list_texts,
 )
 from engine.core.formats.annotation_pairs import is_sealed
-from engine.core.formats.log_record import PAYMENT_RULES, TENANT_RULES
+from engine.core.formats.log_record import TENANT_RULES
 from engine.peer.v1.peer_service_pb2 import LogAnnotationsRequest, LogAnnotationsResponse
 from engine.rpc.faults import (
     CallFailed,
@@ -78,8 +78,8 @@ class AnnotationLog:
         log_index, receipts = 0, list[tuple[Receipt, bool]]()
         # A copy is not logged before the time of its change, so that a restore to any time has the change of each copy.
         not_before_ns = max((entry.state.changed_ns for entry in entries if isinstance(entry, StateCopy)), default=0)
-        has_sealed_texts = any(is_sealed(text) for entry in entries for text in list_texts(entry))
-        version = PAYMENT_RULES if has_sealed_texts else TENANT_RULES
+        needs_newer_rules = any(type(entry) is StateCopy or any(map(is_sealed, list_texts(entry))) for entry in entries)
+        version = None if needs_newer_rules else TENANT_RULES
         try:
             async with asyncio.timeout_at(deadline_s):
                 for start in range(0, len(entries), RECORD_ENTRIES_MAX):

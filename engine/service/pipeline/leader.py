@@ -732,13 +732,13 @@ class Pipeline:
         await self._log_record(_encode_without_rows(RecordKind.CHANGE, extra, identity, stamp))
 
     async def log_annotations(
-        self, payload: bytes, caller: Caller, not_before_ns: int, version: int
+        self, payload: bytes, caller: Caller, not_before_ns: int, version: int | None
     ) -> tuple[int, Results]:
-        """Log an ANNOTATIONS record, and return its log index and results."""
+        """Log an ANNOTATIONS record, and return its log index and results. The default `version` is the newest."""
         self._require_accepting(frees=False)
         self._require_current_placement(caller, _MOVED)
         self.map_budget.require_room(size_bytes := STORED_BYTES_PER_PAYLOAD_BYTE * len(payload))
-        stamp = Stamp(self._clock_ns(not_before_ns), version, DUPLICATES_NOT_COUNTED)
+        stamp = Stamp(self._clock_ns(not_before_ns), version or self._choose_version(), DUPLICATES_NOT_COUNTED)
         self.map_budget.begin(size_bytes)
         try:
             return await self._log_record(_encode_without_rows(RecordKind.ANNOTATIONS, payload, caller.identity, stamp))

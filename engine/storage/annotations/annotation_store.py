@@ -59,10 +59,10 @@ class AnnotationStore(RecordTableStore):
         self.new_erasable = set[bytes]()
         """The keys of the transfers for which a save has made leaves obsolete. The eraser empties this set."""
 
-    def apply(self, payload: bytes, time_ns: int) -> tuple[Words, AnnotationResults]:
+    def apply(self, payload: bytes, time_ns: int, rules: int) -> tuple[Words, AnnotationResults]:
         """Apply an ANNOTATIONS record in memory, and return its journal rows and results. Raises `EngineStopped`."""
         with self._translate_decode_errors():
-            writes, rows, results = tables.compute_effects(payload, time_ns, self.read_value)
+            writes, rows, results = tables.compute_effects(payload, time_ns, rules, self.read_value)
         prefixes = {key[:1] for key, value in writes.items() if value is not None}
         self.has_states |= tables.STATES in prefixes
         self.has_redactions |= tables.REDACTED in prefixes

@@ -9,7 +9,7 @@ key                                value
 `h` transfer key, version          `Revision`, only in the coordinator
 `p` group, digest, time, position  empty: the transfer that this group coordinates now has the pair with this digest
 `u` transfer key                   the version that other groups may still be missing, only in the coordinator
-`k` transfer key                   empty: this coordinator has logged a sealed change of the transfer
+`k` transfer key                   empty: this group has logged a sealed change or copy of the transfer
 `l` transfer key, version, leaf    empty: this tree and leaf sealed a change. The version is 0 if it took no effect.
 `d` transfer key                   empty: the transfer is redacted and has `l` keys, so leaves must be destroyed
 `e`                                empty: the journal has a sealed pair
@@ -17,10 +17,13 @@ key                                value
 
 Values are msgpack, and numbers in keys are big-endian. The index of pairs is sorted by booking time and journal
 position, as every search for transfers is. It names the group, because a new group inherits its source's entries.
+
+From log record version 24 on, a group also lists the leaves of the copies that it stores, because a restore can keep a
+copy and lose its change. The coordinator then cannot destroy that leaf.
 """
 
 import struct
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
@@ -44,6 +47,7 @@ from engine.core.annotations import (
     pack_marker_row,
 )
 from engine.core.formats.annotation_pairs import digest_for_index, digest_key, is_sealed, list_leaf_addresses
+from engine.core.formats.log_record import STORED_PAYMENT_RULES
 from engine.core.formats.records import Words, as_words
 
 STATES: Final = b"s"
@@ -94,9 +98,10 @@ def is_revision_hidden(version: int, redaction: bytes | None) -> bool:
     return redaction is not None and (not redaction or version <= msgspec.msgpack.decode(redaction))
 
 
-def compute_effects(payload: bytes, time_ns: int, read: Callable[[bytes], bytes | None]) -> RecordEffects:
-    """Return the effects of a record that is applied at `time_ns`. `read` returns a key's value before the record.
+def compute_effects(payload: bytes, time_ns: int, rules: int, read: Callable[[bytes], bytes | None]) -> RecordEffects:
+    """Return the effects of a record that has the format version `rules`, and is applied at `time_ns`.
 
+    `read` returns a key's value before the record.
     Raises `msgspec.MsgspecError` if the payload or a stored value cannot be decoded.
     """
     decoded = _decode_payload(payload)
@@ -109,11 +114,15 @@ def compute_effects(payload: bytes, time_ns: int, read: Callable[[bytes], bytes 
                 receipt, is_replay = record.use_id(entry)
                 record.results.receipts.append((receipt, is_replay))
                 is_applied = receipt.outcome is ChangeOutcome.APPLIED and not is_replay
-                record.track_leaves(entry, receipt.version if is_applied else 0)
+                version = receipt.version if is_applied else 0
+                record.track_leaves(entry.target.key, entry.texts, version, redacts=entry.redacts)
             case IdBinding():
                 record.results.receipts.append(record.use_id(entry))
             case StateCopy():
-                record.adopt_copy(entry.state)
+                if record.adopt_copy(state := entry.state) and rules >= STORED_PAYMENT_RULES:
+                    # Any redaction hides the pairs from before the first, even if the coordinator reuses versions.
+                    version = state.version if state.pairs and state.is_redacted else 0
+                    record.track_leaves(state.target.key, state.pairs, version, redacts=state.is_redacted)
             case Delivery():
                 if record.read(UNDELIVERED + entry.key) == _encode(entry.version):
                     record.writes[UNDELIVERED + entry.key] = None
@@ -150,23 +159,27 @@ class _RecordWriter:
             self.writes[RECEIPTS + entry.id] = _encode(receipt)
         return receipt, False
 
-    def track_leaves(self, change: Change, version: int) -> None:
-        """List the leaves of a decided change, and mark its transfer if a redaction hides the change."""
-        key, addresses = change.target.key, list_leaf_addresses(change.texts)
+    def track_leaves(self, key: bytes, texts: Sequence[bytes], version: int, *, redacts: bool) -> None:
+        """List the leaves of a decided change or of a copy, and mark its transfer if a redaction hides that version."""
+        addresses = list_leaf_addresses(texts)
         for address in addresses:
             self.writes[HAS_LEAVES + key] = b""
             self.writes[LEAVES + key + version.to_bytes(VERSION_BYTES, "big") + address] = b""
-        has_leaves = addresses or (change.redacts and self.read(HAS_LEAVES + key) is not None)
+        has_leaves = addresses or (redacts and self.read(HAS_LEAVES + key) is not None)
         if has_leaves and is_revision_hidden(version, self.read(REDACTED + key)):
             self.writes[ERASABLE + key] = b""
 
-    def adopt_copy(self, state: AnnotationState) -> None:
-        """Store another group's state of a transfer, unless this group has a later one. A redaction is never undone."""
+    def adopt_copy(self, state: AnnotationState) -> bool:
+        """Store another group's state of a transfer, or return False if this group has a later one.
+
+        A redaction is never undone.
+        """
         before = self._read_state(state.target.key) or AnnotationState(state.target)
-        if (state.redaction_rank, state.changed_ns) > (before.redaction_rank, before.changed_ns):
+        if is_later := (state.redaction_rank, state.changed_ns) > (before.redaction_rank, before.changed_ns):
             self._write_state(state)
             if state.is_redacted and not 0 < state.owner_redaction == before.owner_redaction:
                 self.rows.append(pack_marker_row(state, self._time_ns, redacts=True))
+        return is_later
 
     def _decide(self, change: Change) -> Receipt:
         target, time_ns = change.target, self._time_ns

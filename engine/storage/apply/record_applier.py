@@ -140,7 +140,7 @@ class RecordApplier:
 
     def _apply_annotations(self, log_index: int, term: int, record: LogRecord) -> AnnotationResults:
         time_ns = clamp_record_time(self._ledger_state, record.timestamp_ns)
-        rows, results = self._store.annotations.apply(record.extra, time_ns)
+        rows, results = self._store.annotations.apply(record.extra, time_ns, record.version)
         applied = append_marker_rows(self._ledger_state, rows, time_ns)
         self._writer.append(PendingBlock(log_index, term, record.preamble, record.extra, applied))
         return results

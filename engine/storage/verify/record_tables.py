@@ -5,7 +5,7 @@ from itertools import zip_longest
 
 import msgspec
 
-from engine.core.formats.log_record import RecordKind
+from engine.core.formats.log_record import RecordKind, read_format_version
 from engine.core.payment_log import apply_entries
 from engine.storage.annotations.tables import compute_effects
 from engine.storage.environment import RecordTableStore, build_damaged_error
@@ -43,7 +43,8 @@ class RecordTableChecker:
     def _compute_effects(self, block: Block) -> tuple[dict[bytes, bytes | None], bytes]:
         if self._kind is RecordKind.PAYMENTS:
             return apply_entries(block.extra, block.header.timestamp_ns, self._read)[0], b""
-        writes, rows, _ = compute_effects(block.extra, block.header.timestamp_ns, self._read)
+        rules = read_format_version(block.preamble)
+        writes, rows, _ = compute_effects(block.extra, block.header.timestamp_ns, rules, self._read)
         return writes, rows.tobytes()
 
     def _read(self, key: bytes) -> bytes | None:
