@@ -65,7 +65,8 @@ async def test_secure_cluster_serves_callers_with_tokens_throughout_an_upgrade(o
     cluster.start(*cluster.programs)
     for name in cluster.programs:
         await asyncio.to_thread(cluster.until_serving, name)
-    await asyncio.to_thread(run_old, cluster, "roles", "policy", "off")
+    for role in ("accounts", "post", "read"):
+        await asyncio.to_thread(run_old, cluster, "roles", "grant", "pay.example", role)
     async with AsyncClient(
         [router["tokens"] for router in cluster.config["routers"]], credentials=credentials
     ) as client:

@@ -23,7 +23,7 @@ from tests.conformance.conftest import CLIENTS, Accounts
 from tests.conformance.driver import Driver, Json
 from tests.conformance.drivers.python.__main__ import Commands
 from tests.conformance.runner import ScenarioRun, check, load_scenarios
-from tests.conformance.vectors import REFUNDS, SPLITS
+from tests.conformance.vectors import EXCEEDS_REST, REFUNDS, SPLITS
 from tests.support.ports import free_address
 from tests.support.processes.cluster import Cluster
 
@@ -142,6 +142,9 @@ def transfer(debit: str, credit: str, amount: str, **fields: object) -> Json:
     return {"id": str(new_id()), "debit": debit, "credit": credit, "amount": amount, "ledger": "EUR", **fields}
 
 
+ABOVE_REST = {"outcome": "AMOUNT_EXCEEDS_ORIGINAL"}
+
+
 def result(request: Json, outcome: str = "POSTED", *, replayed: bool = False) -> Json:
     return {"id": request["id"], "outcome": outcome, "replayed": replayed}
 
@@ -225,8 +228,8 @@ def test_a_proportional_refund_is_the_same_chain_in_every_client(
         for amount, expected in vector.refunds:
             id = new_id()
             response = driver.call("refund", id=str(id), leg=str(any_leg), amount=amount, refunded_before=str(refunded))
-            if expected is None:
-                check(response, {"error": "invalid"})
+            if not expected:
+                check(response, ABOVE_REST if expected == EXCEEDS_REST and client == "http" else {"error": "invalid"})
                 continue
             assert [moved for _, moved in list_legs(observer, response)] == expected, (vector, amount)
             # The Python client's retry is a replay only if every field of every reversal is equal.
@@ -279,8 +282,8 @@ def test_the_server_refunds_a_chain_as_the_offline_functions_do(driver: Driver, 
             refund = {"payment": first_leg, "refunded_before": str(refunded)}
             payment = {"id": str(new_id()), "amount": amount, "refund": refund}
             response = driver.call("post_payment", payment=payment)
-            if expected is None:
-                check(response, {"error": "invalid"})
+            if not expected:
+                check(response, ABOVE_REST if expected == EXCEEDS_REST else {"error": "invalid"})
                 continue
             check(response, result(payment) | {"legs": [{"amount": moved} for moved in expected]})
             retry = driver.call("refund", id=payment["id"], leg=first_leg, amount=amount, refunded_before=str(refunded))

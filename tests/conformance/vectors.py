@@ -41,6 +41,8 @@ SPLITS: Final = (
     SplitVector("1.00", ["60", "41"], None, "percentages", 2),
 )
 
+EXCEEDS_REST: Final = []
+"""The legs of a refund above what is left. The server refuses it, whereas the offline functions reject it."""
 REFUNDS: Final = (
     RefundVector(
         [("buyer", "escrow", "1.00"), ("escrow", "ann", "0.60"), ("escrow", "ben", "0.40"), ("ann", "fees", "0.06")],
@@ -49,7 +51,7 @@ REFUNDS: Final = (
             ("0", None),
             ("0.01", ["0.01", "0.01"]),
             ("0.49", ["0.03", "0.20", "0.29", "0.49"]),
-            ("0.51", None),
+            ("0.51", EXCEEDS_REST),
             ("0.50", ["0.03", "0.20", "0.30", "0.50"]),
         ],
     ),
