@@ -125,7 +125,11 @@ async def test_runbook_commands_identify_a_down_group_and_confirm_its_recovery(t
 
 
 @pytest.mark.long
-async def test_payer_stays_readable_while_its_payment_to_a_down_group_is_pending(tmp_path: Path) -> None:
+async def test_payer_stays_readable_while_its_payment_to_a_down_group_is_pending(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # The query before the first text would reveal the outage, and the router would then reserve nothing.
+    monkeypatch.setattr("router.posting.text_keys.TextKeys._start_probe", lambda _: None)
     config = two_groups(tmp_path)
     async with running(config) as cluster:
         (payer, shop), (there,) = cluster.accounts(0, 2), cluster.accounts(1)
