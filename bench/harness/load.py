@@ -13,6 +13,7 @@ one call may be in flight.
 
 import asyncio
 import itertools
+import math
 import time
 from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
@@ -164,7 +165,9 @@ class Load:
 
     async def _send(self, state: _StreamState, call: Call, start: Start) -> None:
         sent_s = self._now_s()
-        due_s, ready_s = (sent_s, sent_s) if state.schedule is None else (start.due_s, start.ready_s)
+        due_s, ready_s = start.due_s, start.ready_s
+        if state.schedule is None:  # A call that was admitted just before the end still belongs to the last phase.
+            due_s = ready_s = min(sent_s, math.nextafter(self._end_s, -math.inf))
         outcomes, faults = await self._request(call)
         ended_s, recorder, counts = self._now_s(), state.recorder, state.recorder.counts
         is_posted = outcomes == POSTED
