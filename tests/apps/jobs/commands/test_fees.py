@@ -87,8 +87,9 @@ async def test_fee_for_a_payment_before_the_first_day_close_is_charged_in_the_pa
 
         async def pay(times: int) -> int:
             for _ in range(times):
-                assert (await client.post_transfer(Transfer(payer, shop, 5, 1))).posted
-            return time.time_ns()
+                result = await client.post_transfer(Transfer(payer, shop, 5, 1))
+                assert result.posted
+            return result.timestamp + 1  # The cluster's time can differ from this process's clock.
 
         january = ClosedDay(date(2026, 1, 30).toordinal(), await pay(3))
         monkeypatch.setattr("apps.jobs.statements.monthly_statement.days_before", lambda *_: [january])

@@ -51,7 +51,7 @@ WRITES = {
     *("SetChart", "LockPeriod", "UnlockPeriod", "PostPayments", "Propose", "DecideProposal"),
 }
 SHARED_FIELDS = {
-    *("timestamp", "effective_at", "created_at", "asked_at", "time", "age_ns", "BusinessDays.next"),
+    *("timestamp", "booked_at", "effective_at", "created_at", "asked_at", "time", "age_ns", "BusinessDays.next"),
     *("position", "next_position", "log_index", "read_at", "MakeIdsResponse.ids"),
     *("GroupDescription.replicas", "GroupDescription.accounts", "GroupDescription.open_reservations"),
     "router_capacities",
