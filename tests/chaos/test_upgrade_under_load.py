@@ -6,13 +6,14 @@ Set PREVIOUS_RELEASE to a folder with the source of that release, as `.ci/run` d
 import asyncio
 import os
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 import msgspec
 import pytest
 
-from postingengine import AsyncClient, Outcome, token_credentials
+from postingengine import AsyncClient, NotAllowed, Outcome, new_id, token_credentials
 from tests.chaos.mixed_cluster import MixedCluster
 from tests.support.clusters.running_cluster import until
 from tests.support.paths import ROOT
@@ -54,6 +55,16 @@ async def run_new(cluster: MixedCluster, *arguments: str) -> str:
     return result.stdout + result.stderr
 
 
+async def wait_until_readable(address: str, credentials) -> None:
+    """Wait until a router lets a caller read, because a router learns of grants through other routers by polling."""
+    async with AsyncClient(address, credentials=credentials) as client, asyncio.timeout(STOP_S_MAX):
+        while True:
+            with suppress(NotAllowed):
+                await client.balances([new_id()])
+                return
+            await asyncio.sleep(0.1)
+
+
 async def test_secure_cluster_serves_callers_with_tokens_throughout_an_upgrade(old_cluster: MixedCluster) -> None:
     cluster = old_cluster
     for router in cluster.config["routers"]:
@@ -67,6 +78,8 @@ async def test_secure_cluster_serves_callers_with_tokens_throughout_an_upgrade(o
         await asyncio.to_thread(cluster.until_serving, name)
     for role in ("accounts", "post", "read"):
         await asyncio.to_thread(run_old, cluster, "roles", "grant", "pay.example", role)
+    for router in cluster.config["routers"]:
+        await wait_until_readable(router["tokens"], credentials)
     async with AsyncClient(
         [router["tokens"] for router in cluster.config["routers"]], credentials=credentials
     ) as client:
