@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from typing import Final
 
-from engine.core.formats.log_record import PREVIOUS_VERSION
+from engine.core.formats.log_record import TENANT_RULES
 
 _NEVER_OVERDUE: Final = {"engine.service.in_doubt.prepare_gate.OVERDUE_NS": 1 << 62}
 
@@ -11,7 +11,7 @@ PLANTED_FAULTS: Final[Mapping[str, Mapping[str, object]]] = {
     "new-prepares-starve-a-request": _NEVER_OVERDUE,
     "condition-waits-for-any-amount": {
         **_NEVER_OVERDUE,
-        "engine.service.pipeline.leader.Pipeline._choose_version": lambda *_: PREVIOUS_VERSION,
+        "engine.service.pipeline.leader.Pipeline._choose_version": lambda *_: TENANT_RULES,
     },
 }
 """The replacements that revert each fix, by the dotted name of their target."""
