@@ -17,7 +17,7 @@ FINDINGS = {
     "rejected-payment-posts": (79, "reported as not logged.*POSTED"),
     "sweeps-swap-balances": (46, "write fits no serial order.*BALANCING"),
     "condition-takes-no-lock": (60024, "write fits no serial order.*KEEP_REST.*POSTED.*refused"),
-    "repayment-locks-no-debt": (60264, "write fits no serial order.*BALANCING_CREDIT.*REMAINDER"),
+    "repayment-locks-no-debt": (60966, "write fits no serial order.*BALANCING_CREDIT.*REMAINDER"),
     "lock-stays-in-first-group": (80000, "write fits no serial order.*PERIOD_LOCKED"),
     "full-wallets-deadlock": (0, "request is late in a healthy cluster"),
     "sources-exceed-maximum": (11, "write fits no serial order.*REMAINDER.*refused"),
