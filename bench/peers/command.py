@@ -144,7 +144,7 @@ def _select_systems(options: argparse.Namespace) -> dict[str, System]:
         else:
             systems[name] = run_postgres
     if options.tigerbeetle is not None:
-        from bench.peers.tigerbeetle import run_tigerbeetle  # noqa: PLC0415 - its client is needed by nobody else
+        from bench.peers.tigerbeetle import run_tigerbeetle  # noqa: PLC0415 - only this comparison needs its client
 
         systems[TIGERBEETLE] = partial(run_tigerbeetle, resolve_program(options.tigerbeetle))
     return systems
