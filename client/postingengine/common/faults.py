@@ -51,6 +51,7 @@ class Fault(Exception):
     ) -> None:
         super().__init__(told.message)
         self.told = told
+        """The whole error status of the failed call. `code`, `reason` and `message` are copied from it."""
         self.code = told.code
         """The gRPC status code."""
         self.reason = told.reason

@@ -734,7 +734,10 @@ class Pipeline:
     async def log_annotations(
         self, payload: bytes, caller: Caller, not_before_ns: int, version: int | None
     ) -> tuple[int, Results]:
-        """Log an ANNOTATIONS record, and return its log index and results. The default `version` is the newest."""
+        """Log an ANNOTATIONS record, and return its log index and results.
+
+        If `version` is None, the record gets the newest format version that the group allows.
+        """
         self._require_accepting(frees=False)
         self._require_current_placement(caller, _MOVED)
         self.map_budget.require_room(size_bytes := STORED_BYTES_PER_PAYLOAD_BYTE * len(payload))

@@ -10,7 +10,7 @@ key                                value
 `p` group, digest, time, position  empty: the transfer that this group coordinates now has the pair with this digest
 `u` transfer key                   the version that other groups may still be missing, only in the coordinator
 `k` transfer key                   empty: this group has logged a sealed change or copy of the transfer
-`l` transfer key, version, leaf    empty: this tree and leaf sealed a change. The version is 0 if it took no effect.
+`l` transfer key, version, leaf    empty: this tree and leaf sealed a change or a copy
 `d` transfer key                   empty: the transfer is redacted and has `l` keys, so leaves must be destroyed
 `e`                                empty: the journal has a sealed pair
 =================================  ===================================================================================
@@ -19,7 +19,8 @@ Values are msgpack, and numbers in keys are big-endian. The index of pairs is so
 position, as every search for transfers is. It names the group, because a new group inherits its source's entries.
 
 From log record version 24 on, a group also lists the leaves of the copies that it stores, because a restore can keep a
-copy and lose its change. The coordinator then cannot destroy that leaf.
+copy and lose its change. The coordinator then cannot destroy that leaf. The version of an `l` key is 0 if every
+redaction hides the leaf's text: for a change that took no effect, and for a copy from before the first redaction.
 """
 
 import struct
@@ -102,6 +103,7 @@ def compute_effects(payload: bytes, time_ns: int, rules: int, read: Callable[[by
     """Return the effects of a record that has the format version `rules`, and is applied at `time_ns`.
 
     `read` returns a key's value before the record.
+
     Raises `msgspec.MsgspecError` if the payload or a stored value cannot be decoded.
     """
     decoded = _decode_payload(payload)
