@@ -21,8 +21,9 @@ import grpc
 import msgspec
 
 from engine.exit_codes import EngineStopped, ExitCode, require
-from engine.rpc.faults import RESOURCE_EXHAUSTED, UNAVAILABLE, CallFailed, fault_from_rpc_error
+from engine.rpc.faults import UNAVAILABLE, CallFailed, fault_from_rpc_error
 from engine.rpc.groups.group_client import GroupClient
+from engine.rpc.read_batches.internal_reads import call_when_admitted
 from engine.rpc.wire.journal import decode_page
 from engine.storage.archive.bucket_paths import BucketFailed
 from engine.storage.archive.cold_prefix import ColdObject, ColdPrefix
@@ -287,17 +288,14 @@ class JournalCopier:
         request again until the deadline.
         """
         request = MarkTimeRequest(cluster_id=self._cluster_id, group=group).SerializeToString()
-        deadline_s = time.monotonic() + self._deadline_s
-        while True:
-            try:
-                response = await self._clients[group].call(MARK_TIME, request, deadline_s)
-                return MarkTimeResponse.FromString(response).log_index
-            except CallFailed as error:
-                if error.fault.code == UNAVAILABLE:
-                    return str(error)
-                if error.fault.code != RESOURCE_EXHAUSTED or time.monotonic() + 2 * RETRY_PAUSE_S > deadline_s:
-                    raise EngineStopped(ExitCode.REFUSED, str(error)) from error
-            await asyncio.sleep(RETRY_PAUSE_S)
+        client, deadline_s = self._clients[group], time.monotonic() + self._deadline_s
+        try:
+            response = await call_when_admitted(lambda: client.call(MARK_TIME, request, deadline_s), deadline_s)
+        except CallFailed as error:
+            if error.fault.code == UNAVAILABLE:
+                return str(error)
+            raise EngineStopped(ExitCode.REFUSED, str(error)) from error
+        return MarkTimeResponse.FromString(response).log_index
 
     async def _report_backup(self, as_of_ns: int, archive: ArchivePath) -> None:
         """Report the archive and the time that it has reached to every replica, for its metrics and for `erase`."""

@@ -1,7 +1,7 @@
 """Lets a handler call other read handlers of its own server, so that nodes and routers can share its code."""
 
 import asyncio
-from collections.abc import Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Final, NamedTuple, Protocol
 
 from google.protobuf.message import Message
@@ -73,9 +73,14 @@ async def read_when_admitted[Response: Message](
     read: ReadRpc, rpc: str, request: Message, response_type: type[Response], deadline_s: float
 ) -> Response:
     """Call `read`, and retry until the deadline while a server has too many reads. Raises `CallFailed`."""
+    return await call_when_admitted(lambda: read(rpc, request, response_type, deadline_s), deadline_s)
+
+
+async def call_when_admitted[Response](call: Callable[[], Awaitable[Response]], deadline_s: float) -> Response:
+    """Repeat a call while its server is overloaded, until a deadline in event loop time. Raises `CallFailed`."""
     while True:
         try:
-            return await read(rpc, request, response_type, deadline_s)
+            return await call()
         except CallFailed as error:
             is_late = asyncio.get_running_loop().time() + OVERLOAD_PAUSE_S >= deadline_s
             if error.fault.code != RESOURCE_EXHAUSTED or is_late:
