@@ -13,7 +13,7 @@ from tests.checker.history import to_command
 from tests.checker.known_differences import Mismatch, find_known_difference
 from tests.checker.lifecycle.deployment import Deployment
 from tests.checker.lifecycle.reads import ReadChecker
-from tests.checker.model import INVALID, Item, LedgerModel, Result, list_ids, summarize_results
+from tests.checker.model import INVALID, REFUSED, Item, LedgerModel, Result, list_ids, summarize_results
 from tests.checker.responses import build_message
 from tests.checker.violations import Violation, require_equal
 from tests.equality.acts import text_of
@@ -77,6 +77,9 @@ class WriteChecker:
         observed = Result(INVALID) if reasons else summarize_results(outcomes, moved)
         booked_ns = tuple(result.timestamp for result in results)
         if first := self.acknowledged.get(item):
+            if self._has_erased_conflict(item, first.result):
+                require_equal("result after a redaction", {name: observed}, {name: self.model.apply(item)})
+                return
             require_equal("result of a retry", {name: observed}, {name: first.result})
             if observed.took_effect:
                 require_equal("time of a retry", {name: booked_ns}, {name: first.booked_ns})
@@ -96,6 +99,18 @@ class WriteChecker:
                     " ".join(["result", *reasons]), {name: observed}, {name: self.model.apply(item, booked_ns)}
                 )
             self.acknowledged[item] = Acknowledgement(observed, booked_ns, self.model.time_ns)
+
+    def _has_erased_conflict(self, item: Item, first: Result) -> bool:
+        """Return whether a chain may have conflicted with texts that a redaction has erased since."""
+        if not isinstance(item, tuple) or first.outcome not in (
+            Outcome.ID_REUSED_WITH_DIFFERENT_REFERENCE.name,
+            REFUSED,
+        ):
+            return False
+        model = self.model
+        return any(
+            model.annotations.get_state(leg.id).is_redacted and model.transfers[leg.id].leg != leg for leg in item
+        )
 
     def _uses_buckets(self, item: Item) -> bool:
         names = {name for leg in item for name in (leg.debit, leg.credit)} if isinstance(item, tuple) else set()
