@@ -315,6 +315,7 @@ class LimitsConfig(_Section, frozen=True, omit_defaults=True):
     """Maximum number of calls that one process serves concurrently.
 
     Further calls get RESOURCE_EXHAUSTED. Above 256 calls, so does a call that the load would make miss its deadline.
+    A replica counts the calls that copy its journal or its keys separately.
     """
     caller_calls_max: int = 400
     """Maximum number of concurrent calls per caller in one process of a secure cluster.

@@ -45,6 +45,7 @@ from engine.rpc.grpc.server import (
     LEADS,
     NEEDS_REPLICA_PREFIX,
     CallLimiter,
+    Handlers,
     Server,
     Service,
     UnaryHandler,
@@ -67,7 +68,7 @@ from engine.rpc.tls.certificates import load_security, node_name, unprotected_po
 from engine.service.activity import IdleSleep, sleep_aligned
 from engine.service.api.admin import AdminServicer
 from engine.service.api.direct_reads import DirectReads
-from engine.service.api.journal import RAW_JOURNAL_METHODS, JournalServicer
+from engine.service.api.journal import build_journal_handlers
 from engine.service.api.peers import RAW_PEER_METHODS, PeerServicer
 from engine.service.api.post_requests import SinglePostHandler
 from engine.service.api.posting import RAW_METHODS, PostingServicer
@@ -409,7 +410,7 @@ async def _serve(
         ),
         payments := PaymentHandlers(replica_identity.config.limits, own_group),
         Service(ADMIN_SERVICE, admin),
-        Service(ADMIN_SERVICE, JournalServicer(replica, feed), RAW_JOURNAL_METHODS),
+        build_journal_handlers(replica, feed),
         subscriptions,
         calls,
         rules,
@@ -582,7 +583,7 @@ def _make_servers(
     peer_servicer: PeerServicer,
     payments: PaymentHandlers,
     admin: Service,
-    journal: Service,
+    journal: Handlers,
     subscriptions: Subscriptions,
     calls: CallLimiter,
     rules: CallerRules,
@@ -610,7 +611,7 @@ def _make_servers(
         service.descriptor.full_name: method_handlers(service, calls, wrap_with_check)
         for service in (posting, admin, peer)
     }
-    services[ADMIN_SERVICE.full_name] |= method_handlers(journal, calls)
+    services[ADMIN_SERVICE.full_name] |= journal
     services[POSTING_SERVICE.full_name]["Subscribe"] = subscriptions.handler()
     direct_reads = DirectReads(replica, posting_servicer.read_queues, calls, rules.limits)
     services[POSTING_SERVICE.full_name]["StreamReads"] = direct_reads.handler()

@@ -8,7 +8,7 @@ import msgspec
 
 from engine.core.reshard_history import list_group_lineage
 from engine.rpc.faults import FAILED_PRECONDITION, CallFailed, Fault, Reason, fail_at, outcome_unknown, parse_request
-from engine.rpc.grpc.server import Context, deadline_s
+from engine.rpc.grpc.server import CallLimiter, Context, Handlers, Service, deadline_s, method_handlers
 from engine.rpc.wire.journal import encode_page
 from engine.service.callers import AddressedRequest
 from engine.service.replica import Replica
@@ -18,6 +18,7 @@ from engine.storage.cold.records import Boundary
 from engine.storage.journal.journal import Journal
 from engine.storage.journal.pages import JournalCopyCursor, open_page
 from postingengine.v1.admin_service_pb2 import (
+    DESCRIPTOR,
     LoggedRecord,
     MarkTimeRequest,
     MarkTimeResponse,
@@ -30,9 +31,20 @@ from postingengine.v1.admin_service_pb2 import (
 PAGE_BYTES_MAX: Final = 3 << 20
 """Maximum journal data per response. A node's messages are limited to 4 MiB."""
 SAVE_WAIT_S: Final = 0.25
-RAW_JOURNAL_METHODS: Final = frozenset({"ReadJournal"})
 
 _TIME_UNCONFIRMED: Final = outcome_unknown("the group did not log the backup's time before the deadline; retry")
+
+
+def build_journal_handlers(replica: Replica, feed: JournalFeed) -> Handlers:
+    """Return the handlers of `JournalServicer`, which have `calls_max` calls of their own.
+
+    Writes that wait for a majority to store a new key could otherwise hold all calls, and the followers could not fetch
+    that key (`test_replicas_exchange_a_key_while_the_write_that_waits_for_it_holds_the_only_call`).
+    """
+    service = Service(
+        DESCRIPTOR.services_by_name["AdminService"], JournalServicer(replica, feed), frozenset({"ReadJournal"})
+    )
+    return method_handlers(service, CallLimiter(replica.identity.config.limits.calls_max))
 
 
 class JournalServicer:

@@ -29,7 +29,7 @@ from engine.rpc.streams import Streams
 from engine.rpc.tcp_transport.frames import POST_TRANSFERS, STEP
 from engine.service.api.admin import AdminServicer
 from engine.service.api.direct_reads import DirectReads
-from engine.service.api.journal import RAW_JOURNAL_METHODS, JournalServicer
+from engine.service.api.journal import build_journal_handlers
 from engine.service.api.peers import RAW_PEER_METHODS, PeerServicer
 from engine.service.api.post_requests import SinglePostHandler
 from engine.service.api.posting import RAW_METHODS, PostingServicer
@@ -314,8 +314,8 @@ def _handlers(
         Service(_named(peer_service_pb2, "PeerService"), peers, RAW_PEER_METHODS),
     ]
     # Without a feed, the servicer can still send the key ring.
-    services.append(Service(admin_service, JournalServicer(replica, cast(JournalFeed, feed)), RAW_JOURNAL_METHODS))
-    found: dict[str, Handler] = {}
+    journal_handlers = build_journal_handlers(replica, cast(JournalFeed, feed))
+    found = {f"/{admin_service.full_name}/{name}": handler.unary_unary for name, handler in journal_handlers.items()}
     for service in services:
         for name, handler in _served(service, calls, with_placement_check(replica, lambda _, read: read)).items():
             if handler.unary_unary is not None:
