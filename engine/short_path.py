@@ -18,8 +18,6 @@ from typing import Final
 from engine.exit_codes import EngineStopped, ExitCode
 
 SHORT_PATH_VARIABLE: Final = "POSTING_ENGINE_SHORT_PATH"
-SMALL_RECORD_BYTES_MAX: Final = 128 << 10
-"""Largest log record that the short path may apply (`StateMachine.begin_apply_small`)."""
 _PROBABILITIES: Final = (0.0, 0.5, 0.5, 1.0, 1.0)
 _CHOICES_PER_PROBABILITY: Final = 32
 

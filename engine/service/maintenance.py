@@ -56,7 +56,7 @@ class Maintenance:
         self._task = asyncio.create_task(self._run())
         self._task.add_done_callback(self._on_exit)
         if not isinstance(self._replica.identity.config.security, SecurityConfig):
-            self._replica.applier.on_apply.append(self._stop_if_roles_are_bypassed)
+            self._replica.machine.on_rows.append(self._stop_if_roles_are_bypassed)
 
     def stop(self) -> None:
         """Cancel all work."""

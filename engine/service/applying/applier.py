@@ -5,8 +5,13 @@ records, so a job queued after a barrier sees everything that the barrier covers
 because a committed record is already durable in the log. Saves run one at a time in a separate thread. Any failure ends
 the process, because a record must never be skipped.
 
-While the apply thread is idle, the event loop runs small records and short reads itself (`InlineApplier`). A follower
-collects its records first (`FollowerBacklog`), and builds no responses.
+While the apply thread is idle, the event loop runs small records and short reads *inline*, because switching threads
+would take longer than the work itself. An inline record's data is preloaded during replication. The previous record is
+*packed* into its journal block at that time too, because a caller often posts again immediately and would otherwise
+wait for the packing. A record that needs no journal read is packed straight after its response, because that takes less
+time than the round trip.
+
+A follower collects its records first (`FollowerBacklog`), and builds no responses.
 """
 
 import asyncio
@@ -19,22 +24,13 @@ from concurrent.futures import Future
 from enum import Enum
 from functools import partial
 from queue import Empty, SimpleQueue
-from typing import Final
+from typing import Final, NamedTuple
 from weakref import WeakSet
 
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.host import threads
 from engine.replication.interface import ReplicatedLog
-from engine.service.applying.inline_applier import (
-    CommittedRecord,
-    FollowerBacklog,
-    IndexedHashes,
-    InlineApplier,
-    RecordFields,
-    RecordResults,
-    apply_burst,
-)
-from engine.short_path import SMALL_RECORD_BYTES_MAX
+from engine.service.applying.follower_backlog import INLINE_RECORD_BYTES_MAX, FollowerBacklog, RecordFields
 from engine.storage.apply.record_applier import Results
 from engine.storage.apply.state_machine import StateMachine
 
@@ -72,14 +68,40 @@ IDLE_MAINTENANCE_INTERVAL_S: Final = 0.25
 """Interval at which an idle apply thread runs the state machine's background maintenance."""
 QUIET_POLLS: Final = 4
 """After this many idle intervals without any work, the interval grows by the same factor."""
+INLINE_DURATION_S_MAX: Final = 0.002
+"""Duration above which work on the event loop counts as slow, if it also read from disk."""
+INLINE_BACKOFF_RECORDS: Final = 16
+"""Number of small log records or reads that are sent to the apply thread after a disk read slowed the event loop.
+
+Such work otherwise runs directly on the event loop.
+"""
+PACK_DELAY_S_MAX: Final = 0.001
+"""Longest delay between returning a log record's results and encoding its rows for the journal."""
 _let_others_run: Final[Callable[[], None]] = getattr(os, "sched_yield", lambda: None)
 _APPLY_FAILED_MESSAGE: Final = (
     "the records after log index {} could not be applied or saved ({!r}); report this, and restore or "
     "replace the replica"
 )
 
-
 Job = Callable[[], None]
+IndexedHashes = Sequence[tuple[int, bytes]]
+"""The log index and state hash after each of some applied records."""
+
+
+class RecordResults(NamedTuple):
+    """The results of one applied log record, with its log index and term."""
+
+    log_index: int
+    term: int
+    results: Results
+
+
+class CommittedRecord(NamedTuple):
+    """A committed log record with its index and term."""
+
+    log_index: int
+    term: int
+    record: bytes | memoryview
 
 
 class _QueueSignal(Enum):
@@ -143,8 +165,9 @@ class Applier:
         failed: Callable[[EngineStopped], None],
         group_records_max: int,
     ) -> None:
+        """`answered_single` receives the results of a small inline record, and must not propose a record."""
         self._machine, self._log, self._loop = machine, log, loop
-        self._on_results, self._on_failure = answered, failed
+        self._on_results, self._on_single_result, self._on_failure = answered, answered_single, failed
         self._group_records_max = group_records_max
         self._queue: SimpleQueue[CommittedRecord | Job | _QueueSignal | None] = SimpleQueue()
         self._queued, self._done = 0, 0
@@ -157,19 +180,12 @@ class Applier:
 
         The event loop holds it until the journal rows of the record that it applied are encoded.
         """
-        self._inline = InlineApplier(
-            machine,
-            loop,
-            self._turn_lock,
-            is_idle=lambda: self._queued == self._done,
-            answered=answered,
-            answered_single=answered_single,
-            failed=lambda error: failed(self._to_fatal_error(error)),
-            count=self._count,
-            applied=self._note_small,
-        )
+        self._unpacked: tuple[int, Results, float] | None = None
+        """The size, results and duration in seconds of an inline record that must still be packed."""
+        self._pack_timer: asyncio.TimerHandle | None = None
+        self._backoff_records = self._disk_reads = 0
         self._backlog = FollowerBacklog(
-            loop, self._inline.apply_without_responses, lambda burst: self._enqueue(partial(self._apply_burst, burst))
+            loop, self._apply_inline_burst, lambda burst: self._enqueue(partial(self._apply_queued_burst, burst))
         )
         self._is_leader = self._is_low_priority = False
         self._readers = WeakSet[asyncio.Task[object]]()
@@ -189,8 +205,8 @@ class Applier:
         """
         self._thread = threads.create_thread("apply", self._run)
         self._saves_soon_until_s = 0.0
-        self.has_subscribers = False
-        """Whether a subscriber is waiting for applied records, in which case a follower delays them less."""
+        self.wake_subscribers: Callable[[], None] | None = None
+        """Set while there are subscribers, and called after each record. A follower then delays its records less."""
         self.record_arrived = asyncio.Event()
         """Set after a committed record has arrived, so that any later job sees the record."""
         self.on_save: list[Callable[[], None]] = []
@@ -216,27 +232,36 @@ class Applier:
         if self._machine.applied_index >= self._delivery.log_index:
             self._applied_before = log_index - 1
         self._queued_bytes += len(record)
-        if self._is_leader or has_waiting_callers:
+        if self._is_leader:
+            self._apply_and_respond(log_index, term, record)
+        elif has_waiting_callers:
+            self._backlog.release()
             self._apply_and_respond(log_index, term, record)
         else:
-            self._backlog.add((log_index, term, record), is_awaited=self.has_subscribers or self._saves_soon())
+            self._backlog.add((log_index, term, record), is_awaited=bool(self.wake_subscribers) or self._saves_soon())
         self._delivery.advance_to(log_index)
         self.record_arrived.set()
         if self._queued_bytes > QUEUE_BYTES_MAX and not self._paused:
             self._paused = True
             self._log.pause_applying()
 
-    def _apply_and_respond(self, log_index: int, term: int, record: bytes | memoryview) -> None:
-        """Apply a record without delay: as a single request, as a batch on the event loop, or on the apply thread."""
-        self._backlog.release()
-        if len(record) <= SMALL_RECORD_BYTES_MAX and self._inline.apply_single(log_index, term, record):
-            return
-        if not self._inline.apply(committed := CommittedRecord(log_index, term, record)):
-            self._enqueue(committed)
-
     def prepare(self, record: bytes) -> None:
-        """Preload the stored data that a proposed log record needs while it replicates. See `InlineApplier.prepare`."""
-        self._inline.prepare(record)
+        """Preload the stored data that a proposed log record needs while that record replicates.
+
+        Call this only if no other record is in flight. If the record commits, `put` receives the same object.
+        """
+        if self._pack_timer is not None:  # The previous record's results have been sent.
+            self._pack()
+        if len(record) > INLINE_RECORD_BYTES_MAX or self._backoff_records or not self._try_lock():
+            return
+        started_s = time.perf_counter()
+        try:
+            self._machine.prepare(record)
+        except Exception as error:
+            self._fail(error)
+        finally:
+            self._turn_lock.release()
+        self._note_slowness(time.perf_counter() - started_s)
 
     def set_leading(self, is_leader: bool) -> None:
         """Set whether this replica is the leader, which applies records without delay because callers are waiting."""
@@ -278,15 +303,16 @@ class Applier:
                 await asyncio.sleep(0)  # yield, so that a tight read loop cannot starve other tasks
             elif task is not None:
                 self._readers.add(task)
-            if (result := self._read_inline(job)) is not None:
-                return result[0]
+            self._pack()
+            if self._try_lock():
+                return self._read_inline(job)
         future: Future[T] = Future()
         self._enqueue(partial(_run_job, job, future))
         return await asyncio.wrap_future(future)
 
     def check_at_once(self, check: Callable[[], bool]) -> bool:
         """Return whether the apply thread is idle and a short `check`, which fetches no cold history, is true."""
-        self._inline.pack()  # The previous record holds the lock until then.
+        self._pack()  # The previous record holds the lock until then.
         if self._queued != self._done or not self._turn_lock.acquire(blocking=False):
             return False
         try:
@@ -307,27 +333,117 @@ class Applier:
 
         This can exceed the state machine's index, because the log's no-op entries never reach the applier.
         """
-        self._inline.pack()
+        self._pack()
         applied_index = self._machine.applied_index
         return max(applied_index, handed_index if applied_index >= self._delivery.log_index else self._applied_before)
 
-    def _read_inline[T](self, job: Callable[[], T]) -> tuple[T] | None:
-        try:
-            return self._inline.read(job)
-        except EngineStopped as error:
-            self._on_failure(error)
-            raise
-
     def _enqueue(self, item: CommittedRecord | Job | None) -> None:
-        self._inline.pack()
+        self._pack()
         self._queued += 1
         self._queue.put(item)
 
-    def _note_small(self, hashes: IndexedHashes, size_bytes: int) -> None:
-        """Update the bookkeeping after small records were applied on the event loop."""
+    # These methods do inline work on the event loop.
+
+    def _try_lock(self) -> bool:
+        """Lock the state machine, unless the apply thread is busy or recent inline work waited for the disk."""
+        if self._queued != self._done:
+            return False
+        if self._backoff_records:
+            self._backoff_records -= 1
+            return False
+        return self._turn_lock.acquire(blocking=False)  # The apply thread may be saving.
+
+    def _apply_and_respond(self, log_index: int, term: int, record: bytes | memoryview) -> None:
+        """Apply a record without delay, inline if it is small and the apply thread is idle."""
+        self._pack()
+        if len(record) > INLINE_RECORD_BYTES_MAX or not self._try_lock():
+            self._enqueue(CommittedRecord(log_index, term, record))
+            return
+        machine, started_s = self._machine, time.perf_counter()
+        try:
+            small_results = machine.begin_apply_small(log_index, term, record)
+            results = machine.begin_apply(log_index, term, record) if small_results is None else small_results
+            duration_s = time.perf_counter() - started_s
+            if small_results is not None:
+                self._on_single_result(log_index, term, results)
+        except Exception as error:
+            self._turn_lock.release()
+            self._loop.call_soon(self._fail, error)
+            return
+        self._unpacked = len(record), results, duration_s
+        if small_results is not None:
+            self._pack()
+        else:  # A receiver may propose the next record, which the log does not accept while it delivers this one.
+            self._loop.call_soon(self._deliver_inline, RecordResults(log_index, term, results))
+
+    def _deliver_inline(self, results: RecordResults) -> None:
+        try:
+            self._on_results((results,))
+        finally:
+            if self._unpacked is not None and self._pack_timer is None:
+                self._pack_timer = self._loop.call_later(PACK_DELAY_S_MAX, self._pack)
+
+    def _pack(self) -> None:
+        """Encode the journal rows of any unpacked record, which cannot change its results, and release the lock."""
+        if self._unpacked is None:
+            return
+        if self._pack_timer is not None:
+            self._pack_timer.cancel()
+        (size_bytes, results, duration_s), self._unpacked, self._pack_timer = self._unpacked, None, None
+        machine, started_s = self._machine, time.perf_counter()
+        try:
+            machine.finish_apply()
+            duration_s += time.perf_counter() - started_s
+            self._count(size_bytes, results, duration_s)
+        except Exception as error:
+            self._loop.call_soon(self._fail, error)
+            return
+        finally:
+            self._turn_lock.release()
+        self._end_inline(((machine.applied_index, machine.state_hash),), size_bytes, duration_s)
+
+    def _apply_inline_burst(self, records: Sequence[RecordFields]) -> bool:
+        """Apply and pack records for which no caller waits. Return False if the apply thread must apply them."""
+        self._pack()
+        if not self._try_lock():
+            return False
+        started_s = time.perf_counter()
+        try:
+            hashes, total_bytes = self._apply_burst(records)
+        except Exception as error:
+            self._loop.call_soon(self._fail, error)
+            return True
+        finally:
+            self._turn_lock.release()
+        self._end_inline(hashes, total_bytes, time.perf_counter() - started_s)
+        return True
+
+    def _read_inline[T](self, job: Callable[[], T]) -> T:
+        started_s = time.perf_counter()
+        try:
+            return job()
+        except EngineStopped as error:
+            self._on_failure(error)
+            raise
+        finally:
+            self._turn_lock.release()
+            self._note_slowness(time.perf_counter() - started_s)
+
+    def _end_inline(self, hashes: IndexedHashes, size_bytes: int, duration_s: float) -> None:
+        self._note_slowness(duration_s)
         self._record_progress(hashes, size_bytes)
         if self._unsaved >= self._group_records_max or (self._unsaved == len(hashes) and self._saves_soon()):
             self._enqueue(_no_op)
+
+    def _note_slowness(self, duration_s: float) -> None:
+        if duration_s > INLINE_DURATION_S_MAX:
+            previous_reads, self._disk_reads = self._disk_reads, threads.count_disk_reads()
+            # Without a disk read the delay was CPU contention, which would slow the apply thread equally.
+            if self._disk_reads > previous_reads:
+                self._backoff_records = INLINE_BACKOFF_RECORDS
+
+    def _fail(self, error: Exception) -> None:
+        self._on_failure(self._to_fatal_error(error))
 
     # These methods run on the apply thread.
 
@@ -444,18 +560,33 @@ class Applier:
         self._count(len(committed.record), results, time.perf_counter() - started_s)
         self._handled_bytes += len(committed.record)
 
-    def _apply_burst(self, records: Sequence[RecordFields]) -> None:
-        self._loop.call_soon_threadsafe(self._record_progress, *apply_burst(self._machine, records, self._count))
+    def _apply_queued_burst(self, records: Sequence[RecordFields]) -> None:
+        self._loop.call_soon_threadsafe(self._record_progress, *self._apply_burst(records))
         _let_others_run()  # On a follower, logging the next record matters more than applying.
 
+    # These methods run on the thread that holds the state machine.
+
+    def _apply_burst(self, records: Sequence[RecordFields]) -> tuple[IndexedHashes, int]:
+        """Apply records for which no caller waits, and return their state hashes and their total size."""
+        machine, hashes, total_bytes, started_s = self._machine, list[tuple[int, bytes]](), 0, time.perf_counter()
+        for log_index, term, record in records:
+            results = machine.apply_without_responses(log_index, term, record)
+            hashes.append((machine.applied_index, machine.state_hash))
+            ended_s = time.perf_counter()
+            self._count(len(record), results, ended_s - started_s)
+            started_s, total_bytes = ended_s, total_bytes + len(record)
+        return hashes, total_bytes
+
     def _count(self, size_bytes: int, results: Results, duration_s: float) -> None:
-        """Count an applied record as unsaved. Runs on the thread that holds the state machine."""
+        """Count an applied record as unsaved."""
         if not self._unsaved:
             self._unsaved_since_s, self._unsaved_bytes = time.monotonic(), 0
         self._unsaved += 1
         self._unsaved_bytes += size_bytes
         for callback in self.on_apply:
             callback(duration_s, results)
+        if (wake_subscribers := self.wake_subscribers) is not None:
+            wake_subscribers()
 
     # These methods run on the event loop.
 

@@ -71,8 +71,7 @@ from engine.rpc.faults import (
     stale_placement,
     unavailable,
 )
-from engine.service.applying.applier import Applier
-from engine.service.applying.inline_applier import RecordResults
+from engine.service.applying.applier import Applier, RecordResults
 from engine.service.clocks.clock import TimestampSource, stamp_after
 from engine.service.pipeline.capacity import MapBudget, Mask, TableBudget, TableRows, mask_held_rows, mask_known_ids
 from engine.service.pipeline.cross_group_pause import CrossGroupPause

@@ -29,7 +29,7 @@ from engine.rpc.faults import (
     overloaded,
     unavailable,
 )
-from engine.service.applying.inline_applier import INLINE_DURATION_S_MAX
+from engine.service.applying.applier import INLINE_DURATION_S_MAX
 from engine.service.reading.atomic_reads import CURRENT_STATE
 from engine.service.reading.finality import Attempt, FinalAccounts, ReadScope, read_final_accounts
 from engine.service.replica import Replica

@@ -39,7 +39,7 @@ class ChangeNotifier:
         self.count = 0
         """The number of changes so far. Read it before reading the data that may change."""
 
-    def notify(self, *_: object) -> None:
+    def notify(self) -> None:
         """Count a change and wake the waiters, without blocking. Any thread may call this, but only one at a time."""
         self.count += 1
         if self._waiting:
@@ -86,7 +86,7 @@ class JournalFeed:
         self._subscriber_count, self._settings = 0, SettingsEventDescriber()
         self._origins = list[ClusterOrigin]()
         self.applied, self.saved = ChangeNotifier(), ChangeNotifier()
-        replica.applier.on_apply.append(self.applied.notify)
+        """`applied` counts records only while a subscriber is tracked."""
         replica.applier.on_save.append(self.saved.notify)
 
     # Methods for the owner of the store.
@@ -108,14 +108,14 @@ class JournalFeed:
 
     @contextmanager
     def track_subscriber(self) -> Iterator[None]:
-        """Count an active subscriber for the duration of the block, so that a follower applies records promptly."""
+        """Count an active subscriber for the duration of the block, so that applied records wake it promptly."""
         self._subscriber_count += 1
-        self._replica.applier.has_subscribers = True
+        self._replica.applier.wake_subscribers = self.applied.notify
         try:
             yield
         finally:
             self._subscriber_count -= 1
-            self._replica.applier.has_subscribers = self._subscriber_count > 0
+            self._replica.applier.wake_subscribers = self.applied.notify if self._subscriber_count else None
 
     async def read(
         self, reader: EventReader, cursor: JournalEventCursor, bytes_max: int = sys.maxsize

@@ -115,8 +115,8 @@ class CpuThrottle:
         self._own_s = 0.0
         self._idle_shares, self._is_saturated = deque[float](maxlen=SATURATION_WINDOW_SAMPLES), False
 
-    def on_record_applied(self, *_: object) -> None:
-        """Note that a record was applied, and take a CPU sample if one is due.
+    def on_rows(self, *_: object) -> None:
+        """Note that the journal has new rows, and take a CPU sample if one is due.
 
         Any thread may call this, but only one at a time.
         """
@@ -210,7 +210,7 @@ class EventPublisher:
         self._replica, self._feed, self._budget = replica, feed, StreamBudget()
         self._redactions = EventRedactions(replica, feed, get_client)
         self._throttle = CpuThrottle(lambda: replica.machine.ledger_state.next_position)
-        replica.applier.on_apply.append(self._throttle.on_record_applied)
+        replica.machine.on_rows.append(self._throttle.on_rows)
 
     async def publish(self, request: SubscribeRequest, context: Context) -> None:
         """Serve one subscription until it is cancelled. Raises `CallFailed`."""

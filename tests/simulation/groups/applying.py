@@ -10,8 +10,7 @@ from engine.core.cross_group.runs.request import NO_ROWS
 from engine.exit_codes import EngineStopped
 from engine.host.eager_tasks import is_eager
 from engine.replication.interface import ReplicatedLog
-from engine.service.applying.applier import DeliveryTracker
-from engine.service.applying.inline_applier import CommittedRecord, RecordResults
+from engine.service.applying.applier import CommittedRecord, DeliveryTracker, RecordResults
 from engine.storage.apply.state_machine import StateMachine
 from tests.simulation.groups.process import CURRENT, Process
 
@@ -50,7 +49,7 @@ class SimulatedApplier:
         self._due, self.record_arrived = False, asyncio.Event()
         self.turn_s_max = TURN_S_MAX
         self.on_apply: list[Callable[[], None]] = []
-        """Never called, because no simulated subscriber waits for new records."""
+        """Never called, because no simulated node counts metrics."""
         self.on_save: list[Callable[[], None]] = []
 
     def start(self) -> None:

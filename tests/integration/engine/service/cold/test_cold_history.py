@@ -22,7 +22,7 @@ from engine.core.outcomes import Outcome
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.faults import Reason, fault_from_rpc_error, fault_from_status
 from engine.service import node as node_module
-from engine.service.applying.inline_applier import InlineApplier
+from engine.service.applying.applier import Applier
 from engine.service.cold import mover
 from engine.service.pipeline import thawing
 from engine.service.pipeline.kinds import TRANSFERS
@@ -408,17 +408,17 @@ async def test_only_plain_transfers_with_new_ids_skip_the_cold_storage_lookup(si
         row["id"], row["kind"], row["followed"] = identity(number), kind, OLD.id if kind != Kind.POST else bytes(16)
         return replica.pipeline.thawer.may_need_chunks(as_words(row.tobytes()))
 
-    def check_and_deliver(inline: InlineApplier, results: Any) -> None:
+    def check_and_deliver(inline: Applier, results: Any) -> None:
         if inline._unpacked is not None:
             passed_while_unpacked.append(not may_need_thaw(12))
         deliver(inline, results)
 
-    deliver, passed_while_unpacked = InlineApplier._deliver_result, list[bool]()
+    deliver, passed_while_unpacked = Applier._deliver_inline, list[bool]()
     async with site.node_with_old_transfer(tmp_path, "fails") as node:
         replica = site.replicas[0]
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(InlineApplier, "_deliver_result", check_and_deliver)
-            patch.setattr(InlineApplier, "apply_single", lambda *_: False)  # That path never leaves a record unpacked.
+            patch.setattr(Applier, "_deliver_inline", check_and_deliver)
+            patch.setattr(replica.machine, "begin_apply_small", lambda *_: None)  # That path packs at once.
             for number in range(20, 60, 2):
                 await node.post(transfer(number, ALICE, BOB), transfer(number + 1, ALICE, BOB))
         assert any(passed_while_unpacked)

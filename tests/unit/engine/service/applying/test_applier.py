@@ -14,14 +14,13 @@ import pytest
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.host import threads
 from engine.service.applying import applier as applier_module
-from engine.service.applying import inline_applier
-from engine.service.applying.applier import Applier
-from engine.service.applying.inline_applier import (
+from engine.service.applying import follower_backlog
+from engine.service.applying.applier import Applier, RecordResults
+from engine.service.applying.follower_backlog import (
     BACKLOG_BYTES_MAX,
     BULK_BYTES_MIN,
     BURST_BYTES,
     BURST_RECORDS_MAX,
-    RecordResults,
 )
 from tests.support.service.scripted_log import ScriptedLog
 
@@ -29,7 +28,7 @@ HANDED = 5
 SINGLE = b"single"
 POST = b"single post"
 STEP = b"step"
-SMALL, LARGE = bytes(1024), bytes(inline_applier.INLINE_RECORD_BYTES_MAX + 1)
+SMALL, LARGE = bytes(1024), bytes(follower_backlog.INLINE_RECORD_BYTES_MAX + 1)
 WAIT_S_MAX = 30.0
 SLOW_S = 0.01
 
@@ -37,7 +36,7 @@ SLOW_S = 0.01
 @pytest.fixture(autouse=True)
 def never_slow(monkeypatch: pytest.MonkeyPatch) -> None:
     """However long the machine lets a record take, it counts as quick, and an idle thread leaves the machine alone."""
-    monkeypatch.setattr(inline_applier, "INLINE_DURATION_S_MAX", 3600.0)
+    monkeypatch.setattr(applier_module, "INLINE_DURATION_S_MAX", 3600.0)
     monkeypatch.setattr(applier_module, "IDLE_MAINTENANCE_INTERVAL_S", 3600.0)
 
 
@@ -246,7 +245,7 @@ async def test_record_applied_on_the_event_loop_is_journaled_before_the_next_rec
 
 
 async def test_prefetching_for_the_next_log_record_first_journals_the_previous_one(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(inline_applier, "PACK_DELAY_S_MAX", 3600.0)
+    monkeypatch.setattr(applier_module, "PACK_DELAY_S_MAX", 3600.0)
     async with running() as bench:
         bench.put(SMALL)
         await bench.told_all(1)
@@ -351,26 +350,26 @@ async def test_result_delivery_is_not_delayed_by_a_later_read():
 async def test_slow_disk_read_moves_the_next_records_to_the_apply_thread(
     monkeypatch: pytest.MonkeyPatch,
 ):
-    monkeypatch.setattr(inline_applier, "INLINE_DURATION_S_MAX", SLOW_S / 2)
+    monkeypatch.setattr(applier_module, "INLINE_DURATION_S_MAX", SLOW_S / 2)
     reads = itertools.count(1)
-    monkeypatch.setattr(inline_applier, "count_disk_reads", lambda: next(reads))
+    monkeypatch.setattr(threads, "count_disk_reads", lambda: next(reads))
     async with running() as bench:
         bench.put(b"slow")
-        for number in range(inline_applier.INLINE_BACKOFF_RECORDS + 1):
+        for number in range(applier_module.INLINE_BACKOFF_RECORDS + 1):
             await bench.told_all(number + 1)
             await bench.applier.run(lambda: None)
             await asyncio.sleep(0.005)  # the thread counts what it has done after it has told it
             bench.put(SMALL)
         assert (
-            bench.here[: inline_applier.INLINE_BACKOFF_RECORDS + 1]
-            == [True] + [False] * inline_applier.INLINE_BACKOFF_RECORDS
+            bench.here[: applier_module.INLINE_BACKOFF_RECORDS + 1]
+            == [True] + [False] * applier_module.INLINE_BACKOFF_RECORDS
         )
-        await bench.told_all(inline_applier.INLINE_BACKOFF_RECORDS + 2)
+        await bench.told_all(applier_module.INLINE_BACKOFF_RECORDS + 2)
 
 
 async def test_slow_record_without_disk_reads_keeps_inline_apply_enabled(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(inline_applier, "INLINE_DURATION_S_MAX", SLOW_S / 2)
-    monkeypatch.setattr(inline_applier, "count_disk_reads", lambda: 0)
+    monkeypatch.setattr(applier_module, "INLINE_DURATION_S_MAX", SLOW_S / 2)
+    monkeypatch.setattr(threads, "count_disk_reads", lambda: 0)
     async with running() as bench:
         bench.put(b"slow", SMALL, SMALL)
         await bench.told_all(3)
@@ -484,7 +483,7 @@ async def test_follower_applies_buffered_records_on_a_read_on_becoming_leader_or
 async def test_follower_briefly_buffers_bulk_records_then_applies_them_on_the_apply_thread(
     monkeypatch: pytest.MonkeyPatch,
 ):
-    monkeypatch.setattr(inline_applier, "DELAY_S_MAX", 3600.0)
+    monkeypatch.setattr(follower_backlog, "DELAY_S_MAX", 3600.0)
     async with running(leads=False) as bench:
         bench.put(SMALL)
         bench.put(bytes(BULK_BYTES_MIN))
@@ -511,9 +510,9 @@ def test_time_slicer_pauses_only_after_a_full_time_slice(monkeypatch: pytest.Mon
 
 
 async def test_follower_with_subscribers_applies_records_promptly(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(inline_applier, "DELAY_S_MAX", 3600.0)
+    monkeypatch.setattr(follower_backlog, "DELAY_S_MAX", 3600.0)
     async with running(leads=False) as bench:
-        bench.applier.has_subscribers = True
+        bench.applier.wake_subscribers = list
         bench.put(SMALL)
         async with asyncio.timeout(WAIT_S_MAX):
             while bench.machine.applied_index < 1:
@@ -521,7 +520,7 @@ async def test_follower_with_subscribers_applies_records_promptly(monkeypatch: p
 
 
 async def test_follower_checkpoints_promptly_after_an_early_checkpoint_is_requested(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(inline_applier, "DELAY_S_MAX", 3600.0)
+    monkeypatch.setattr(follower_backlog, "DELAY_S_MAX", 3600.0)
     monkeypatch.setattr(applier_module, "SAVE_DELAY_S_MAX", 3600.0)
     async with running(leads=False) as bench:
         bench.applier.save_soon(3600.0)
@@ -556,8 +555,8 @@ async def test_follower_applies_buffered_single_transfers_and_other_records_in_l
 
 
 BURST_TRIGGERS = {
-    "a backlog": lambda bench: bench.put(*[POST] * inline_applier.BACKLOG_RECORDS_MAX),
-    "a subscriber": lambda bench: setattr(bench.applier, "has_subscribers", True),
+    "a backlog": lambda bench: bench.put(*[POST] * follower_backlog.BACKLOG_RECORDS_MAX),
+    "a subscriber": lambda bench: setattr(bench.applier, "wake_subscribers", list),
     "a reader of saved data": lambda bench: bench.applier.save_soon(3600.0),
     "a waiting caller": lambda bench: setattr(bench, "has_waiting_callers", True),
 }
@@ -565,7 +564,7 @@ BURST_TRIGGERS = {
 
 @pytest.mark.parametrize("trigger", BURST_TRIGGERS)
 async def test_follower_defers_applying_single_transfer_records_until_their_state_is_needed(monkeypatch, trigger):
-    monkeypatch.setattr(inline_applier, "DELAY_S_MAX", 3600.0)
+    monkeypatch.setattr(follower_backlog, "DELAY_S_MAX", 3600.0)
     async with running(leads=False) as bench:
         bench.put(POST)
         await asyncio.sleep(0)
@@ -589,8 +588,8 @@ async def test_follower_applies_a_partial_batch_of_buffered_records_after_a_time
 async def test_follower_applies_one_batch_of_buffered_records_per_event_loop_iteration(
     monkeypatch, size_bytes, burst_records
 ):
-    monkeypatch.setattr(inline_applier, "DELAY_S_MAX", 3600.0)
-    count = inline_applier.BACKLOG_RECORDS_MAX + 1
+    monkeypatch.setattr(follower_backlog, "DELAY_S_MAX", 3600.0)
+    count = follower_backlog.BACKLOG_RECORDS_MAX + 1
     async with running(leads=False) as bench, asyncio.timeout(WAIT_S_MAX):
         bench.put(*[bytes(size_bytes)] * count)
         seen_indexes = {0}
@@ -648,7 +647,7 @@ async def test_waiting_reader_triggers_an_early_checkpoint_of_already_applied_re
 
 
 async def test_follower_hands_a_long_backlog_to_the_apply_thread_in_bursts_and_reports_every_hash():
-    burst_records, burst_count = inline_applier.QUEUED_BURST_RECORDS_MAX, 20
+    burst_records, burst_count = follower_backlog.QUEUED_BURST_RECORDS_MAX, 20
     async with running(leads=False) as bench:
         hashed_indexes = []
         bench.applier._log.note_state_hash = lambda log_index, _: hashed_indexes.append(log_index)

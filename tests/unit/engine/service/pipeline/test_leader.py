@@ -13,7 +13,7 @@ from engine.exit_codes import ExitCode
 from engine.pacing.turns import INTERVAL_S_MIN, SLOW_COMMITS_MIN
 from engine.replication.interface import NotProposed
 from engine.rpc.faults import RESOURCE_EXHAUSTED, UNAVAILABLE, CallFailed, Reason, unavailable
-from engine.service.applying.inline_applier import RecordResults
+from engine.service.applying.applier import RecordResults
 from engine.service.pipeline.kinds import TRANSFERS
 from engine.service.pipeline.leader import APPLY_CHECK_RETRY_S, RECORD_WAIT_S_MAX, Pipeline
 from engine.service.pipeline.transfers import LIVE_CALL_MEMORY_S, Transfers, view_results, wrap_rows

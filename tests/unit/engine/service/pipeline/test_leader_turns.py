@@ -11,7 +11,7 @@ from engine.messages.texts import NO_TEXTS
 from engine.pacing import turns
 from engine.pacing.turns import SLOW_COMMIT_S
 from engine.rpc.read_batches.queue import LOOKUPS, Read, ReadQueue
-from engine.service.applying.inline_applier import RecordResults
+from engine.service.applying.applier import RecordResults
 from engine.service.pipeline.kinds import TRANSFERS
 from engine.service.pipeline.transfers import wrap_rows
 from engine.service.pipeline.write import Caller

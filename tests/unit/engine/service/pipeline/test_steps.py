@@ -20,7 +20,7 @@ from engine.core.formats.records import RECORD_BYTES, Flag, Kind
 from engine.core.split.marks import MARK_BYTES
 from engine.replication.interface import NotProposed
 from engine.rpc.faults import RESOURCE_EXHAUSTED, CallFailed, Fault, Reason, overloaded, unavailable
-from engine.service.applying.inline_applier import RecordResults
+from engine.service.applying.applier import RecordResults
 from engine.service.pipeline.kinds import wrap_steps
 from engine.service.pipeline.steps import Steps, join_responses, slice_steps
 from engine.service.pipeline.transfers import Transfers

@@ -13,7 +13,7 @@ from engine.core.cross_group.states import Step
 from engine.core.formats.log_record import RUN_RULES, LogRecord, RecordKind
 from engine.core.formats.records import RECORD_BYTES
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason, overloaded, unavailable
-from engine.service.applying.inline_applier import RecordResults
+from engine.service.applying.applier import RecordResults
 from engine.service.pipeline.kinds import RUNS, wrap_runs
 from engine.service.pipeline.steps import REQUEST_BYTES_MAX, Runs
 from engine.service.pipeline.write import CONTINUATION_BYTES_FACTOR, Caller

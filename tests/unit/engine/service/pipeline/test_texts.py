@@ -12,7 +12,7 @@ from engine.core.formats.texts import decode_texts, encode_reference_text
 from engine.messages.texts import GroupTexts, Texts
 from engine.replication.interface import NotProposed
 from engine.rpc.faults import CallFailed, Logged, Reason, outcome_unknown, unavailable
-from engine.service.applying.inline_applier import RecordResults
+from engine.service.applying.applier import RecordResults
 from engine.service.pipeline.kinds import TEXTS, TRANSFERS
 from engine.service.pipeline.write import Caller
 from postingengine.common.texts import reference_of

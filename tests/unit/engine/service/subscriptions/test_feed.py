@@ -23,9 +23,7 @@ async def test_event_feed_pauses_while_a_snapshot_replaces_the_store(tmp_path: P
         for index, record in enumerate(History(1).first_records(), 1):
             machine.apply(index, 1, record)
         machine.save()
-        replica: Any = SimpleNamespace(
-            machine=machine, applier=SimpleNamespace(has_subscribers=False, on_apply=[], on_save=[])
-        )
+        replica: Any = SimpleNamespace(machine=machine, applier=SimpleNamespace(on_save=[]))
         feed, reader = JournalFeed(replica), EventReader(0, JournalEventFilter())
         before = await feed.read(reader, JournalEventCursor(0))
         assert len(before.positions) == 13

@@ -27,7 +27,7 @@ def test_publisher_throttles_only_while_posts_arrive_and_no_cpu_is_idle(
         for share in idle_shares:
             busy, idle, own_s = busy + 100 - share, idle + share, own_s + own / 100
             stat.write_text(f"cpu  {busy} 0 0 {idle} {waiting} 0 0 0 0 0\ncpu0 1 2 3 4 5 6 7 8 9 10\n")
-            told.on_record_applied()
+            told.on_rows()
             found.append(told.pause_s(THROTTLED_BYTES_PER_S))
         return found
 
@@ -36,7 +36,7 @@ def test_publisher_throttles_only_while_posts_arrive_and_no_cpu_is_idle(
     assert not any(pauses(*full_load, own=5)), "others have filled them"
     assert pauses(*full_load)[-1] == 1
     assert all(pauses(*full_load)), "a full load stays"
-    told.on_record_applied()
+    told.on_rows()
     assert told.pause_s(THROTTLED_BYTES_PER_S) == 1, "no time has passed"
     assert pauses(30, 30, 0) == [1, 0, 0], "there is room again"
     assert pauses(*full_load)[-1] == 1
@@ -66,7 +66,7 @@ def test_publisher_does_not_throttle_if_posting_is_well_below_its_recent_peak(
         for _ in range(looks):
             rows, busy, now_s = rows + per_s // 2, busy + 100, now_s + 0.5
             stat.write_text(f"cpu  {busy} 0 0 0 0 0 0 0 0 0\n")
-            told.on_record_applied()
+            told.on_rows()
             found.append(told.pause_s(THROTTLED_BYTES_PER_S))
         return found
 
