@@ -60,11 +60,10 @@ class Failpoint(StrEnum):
     PACK_AFTER_SAVED = "pack-after-saved"
 
 
-class _ArmedFailpoint:
-    """The crash-test failpoint that is armed in this process, and how often it may still be passed before the crash."""
-
-    name: Failpoint | None = None
-    passes = 0
+armed: Failpoint | None = None
+"""The failpoint that is armed in this process. Without one, callers need not work out which point they have reached."""
+passes_left = 0
+"""How often the armed failpoint may still be passed before the crash."""
 
 
 def arm(environment: MutableMapping[str, str] = os.environ) -> None:
@@ -72,6 +71,7 @@ def arm(environment: MutableMapping[str, str] = os.environ) -> None:
 
     Raises `EngineStopped` (CONFIG_INVALID) if the value is malformed.
     """
+    global armed, passes_left
     setting = environment.pop(FAILPOINT_VARIABLE, "")
     name, _, count = setting.partition(":")
     if not setting:
@@ -82,12 +82,7 @@ def arm(environment: MutableMapping[str, str] = os.environ) -> None:
             ExitCode.CONFIG_INVALID,
             f"{FAILPOINT_VARIABLE}={setting} is not NAME or NAME:COUNT: use a count from 1, and one of {valid_names}",
         )
-    _ArmedFailpoint.name, _ArmedFailpoint.passes = Failpoint(name), int(count or "1") - 1
-
-
-def is_armed() -> bool:
-    """Return whether any failpoint is armed, so that callers can skip working out which point they have reached."""
-    return _ArmedFailpoint.name is not None
+    armed, passes_left = Failpoint(name), int(count or "1") - 1
 
 
 def reach(point: Failpoint | None) -> None:
@@ -95,9 +90,10 @@ def reach(point: Failpoint | None) -> None:
 
     Does nothing if `point` is None.
     """
-    if _ArmedFailpoint.name is None or point is not _ArmedFailpoint.name:
+    global passes_left  # noqa: PLW0603
+    if armed is None or point is not armed:
         return
-    if _ArmedFailpoint.passes:
-        _ArmedFailpoint.passes -= 1
+    if passes_left:
+        passes_left -= 1
         return
     os.kill(os.getpid(), signal.SIGKILL)

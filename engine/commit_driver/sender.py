@@ -23,11 +23,12 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 from google.rpc.status_pb2 import Status
 
+from engine import failpoints
 from engine.commit_driver.items import MARK_FIELDS, Buffers, Item, RunsItem, StepItem
 from engine.commit_driver.steps import ANY_PLACEMENT
 from engine.core.cross_group.states import Step
 from engine.core.formats.texts import encode_texts
-from engine.failpoints import Failpoint, is_armed, reach
+from engine.failpoints import Failpoint
 from engine.messages.texts import GroupTexts, Texts
 from engine.pacing.deadlines import DeadlineWatch
 from engine.pacing.waits import STALL_ROUNDS
@@ -50,7 +51,8 @@ from engine.rpc.groups.group_client import (
 )
 from engine.rpc.tcp_transport.client import StartedCall
 from engine.rpc.tcp_transport.frames import STEP, MessageParts, count_bytes
-from engine.rpc.wire.steps import encode_envelope, join_if_small, prepend_row_buffers
+from engine.rpc.wire.fields import join_if_small
+from engine.rpc.wire.steps import encode_envelope, prepend_row_buffers
 from engine.upgrade_gate.peer_gate import PeerGate
 
 LOG: Final = logging.getLogger(__name__)
@@ -101,8 +103,8 @@ class _Request:
 class GroupSender:
     """Exchanges requests with one group, and tracks what the group's release accepts. Use it on the event loop."""
 
-    def __init__(self, client: GroupClient, cluster_id: str, failpoints: StepFailpoints, end_items: EndItems) -> None:
-        self._client, self._cluster_id, self._failpoints, self._end_items = client, cluster_id, failpoints, end_items
+    def __init__(self, client: GroupClient, cluster_id: str, points: StepFailpoints, end_items: EndItems) -> None:
+        self._client, self._cluster_id, self._failpoints, self._end_items = client, cluster_id, points, end_items
         self._group, self._loop = client.group, asyncio.get_running_loop()
         self._texts = GroupTexts(cluster_id, client)
         self._unwatched = DeadlineWatch[_Request](self._loop, self._wait_in_task)
@@ -144,7 +146,7 @@ class GroupSender:
     # ---- One request ----
 
     def _start(self, request: _Request) -> None:
-        if is_armed():
+        if failpoints.armed:
             _reach_failpoints(self._failpoints.before, request.items)
         request.deadline_s = self._loop.time() + UNWATCHED_S_MAX + STALL_ROUNDS * self._client.round_time.usual_s
         if request.deadline_s < request.until_s:
@@ -206,7 +208,7 @@ class GroupSender:
         request.on_end()
 
     def _deliver(self, request: _Request, response: StepResponse) -> None:
-        if is_armed():
+        if failpoints.armed:
             _reach_failpoints(self._failpoints.after, request.items)
         if request.parts is None:
             self._deliver_part(request.items, response)
@@ -395,4 +397,4 @@ def _mark_in_doubt(items: Sequence[Item]) -> None:
 
 def _reach_failpoints(points: Mapping[int, Failpoint], items: Sequence[Item]) -> None:
     for point in {points.get(step) for item in items for step in item.step_kinds}:
-        reach(point)
+        failpoints.reach(point)

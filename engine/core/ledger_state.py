@@ -114,7 +114,7 @@ from engine.core.kernel.arrays import (
 from engine.core.kernel.reservations import DEADLINE, rebuild_deadline_heaps
 from engine.core.kernel.tables import find_local_accounts, find_rows, index_accounts, index_reservations
 from engine.core.pinned_accounts import NO_PINNED_ACCOUNTS, PinnedAccounts, find_sorted_ids
-from engine.core.placement import compute_account_slots
+from engine.core.placement import are_in_slots, compute_account_slots
 from engine.core.proposals import Proposals
 from engine.core.reshard_history import INTERNAL_ID_PREFIX, ReshardView, extend_cutover_positions
 from engine.core.settings import LEGACY_HASH_VERSION, Settings, allows_reused_ids, list_slot_owners
@@ -318,6 +318,8 @@ class LedgerState:
         (`engine.core.reshard_history`).
         """
         self.group, self.future_groups, self._log_group = group, future_groups, group
+        self.is_source_copy = bool(future_groups)
+        """Whether this is a new group's state that mirrors its source group, until a cutover is completely applied."""
         # Set after a cutover, to map old journal rows to the groups that own their accounts now.
         self.pinned_accounts, self._slot_owners = NO_PINNED_ACCOUNTS, np.zeros(SLOTS, np.uint16)
         self.reshard_view: ReshardView | None = None
@@ -591,6 +593,13 @@ class LedgerState:
         hash_version = 0 if self.settings is None else self.settings.placement_hash
         return compute_account_slots(np.ascontiguousarray(ids), 0, self.hash_seed, hash_version)
 
+    def owns_ids(self, rows: Words) -> bool:
+        """Return whether the ids with which some rows start all hash to this group's slots."""
+        if (settings := self.settings) is None:
+            return False
+        seed, version = np.uint64(settings.hash_seed), np.uint64(settings.placement_hash)
+        return bool(are_in_slots(rows, self.tables.slot_is_ours, seed, version))
+
     def find_homes(self, ids: Words) -> npt.NDArray[np.uint16]:
         """Return the home group of each account id, shape (n, 2). Any thread may call this."""
         slot_owners = self._slot_owners[self.compute_slots(ids)]
@@ -721,6 +730,7 @@ class LedgerState:
         if has_new_cutover or (self.reshard_view is not None and self.reshard_view.eras[-1].group != self.group):
             self.reshard_view = ReshardView(settings, self.group, self._cutover_positions) if settings.cuts else None
         self._log_group = self.group  # This must be assigned last, because `group_at` reads it first.
+        self.is_source_copy = bool(self.future_groups)
         if has_new_seed:
             rebuild_indexes(self.tables)
 
@@ -747,14 +757,6 @@ class LedgerState:
         return self.reshard_view is None or (
             self._foreign_count_cache is not None and self._foreign_count_cache[0] is self.reshard_view
         )
-
-    @property
-    def is_source_copy(self) -> bool:
-        """Whether this is a new group's ledger state that still mirrors its source group, before the resharding
-        cutover.
-        """
-        # The second condition holds while the cutover is being applied. See `group_at`.
-        return bool(self.future_groups) or self._log_group != self.group
 
     def is_own_row(self, position: int) -> bool:
         """Return whether the journal row at `position` came from this group's own log.
@@ -797,6 +799,7 @@ class LedgerState:
         self.tables.counters[GROUP] = group
         if self.settings is None:
             self._log_group = group
+        self.is_source_copy = bool(future_groups) or self._log_group != group
 
     def add_account(self, account_row: npt.NDArray[np.uint64], id_hash: int) -> int:
         """Append a new account to the account table, and return its index. `account_row` has shape (16,)."""

@@ -110,6 +110,14 @@ def _compute_slots(
     return slots
 
 
+@cached_jit((REQUEST_ROWS_TYPE, types.Array(types.boolean, 1, "C", readonly=True), types.uint64, types.uint64))
+def are_in_slots(
+    rows: npt.NDArray[np.uint64], is_wanted: npt.NDArray[np.bool_], seed: np.uint64, version: np.uint64
+) -> bool:
+    """Return whether the ids with which the rows start all have slots that `is_wanted`, shape (4096,), marks."""
+    return bool(is_wanted[_compute_slots(rows, 0, seed, version)].all())
+
+
 def compute_account_slots(
     rows: npt.NDArray[np.uint64], first_word: int, seed: np.uint64 | int, version: int = LEGACY_HASH_VERSION
 ) -> npt.NDArray[np.uint16]:

@@ -66,7 +66,7 @@ def locate_needed_claims(transfers: Words, sides: Sides, placement: Placement) -
     """Return the claim group of each id, or `NO_CLAIM` if that group will probably be the first to store its chain.
 
     The result is None if no id needs a claim. A wrong guess costs only time, because each group checks this itself
-    (`engine.service.pipeline.transfers`).
+    (`engine.service.pipeline.leader`).
     """
     needs_claim = np.empty(len(transfers), np.bool_)
     seed, version = np.uint64(placement.hash_seed), np.uint64(placement.placement_hash)

@@ -21,6 +21,7 @@ from engine.core.checks.validation import faults_of
 from engine.core.compiler.jit import CONTIGUOUS_REQUEST_ROWS_TYPE, entry, helper
 from engine.core.conditions import CONDITION_FLAGS
 from engine.core.cross_group.digests import HEAD_WORDS, digest_encodings
+from engine.core.cross_group.kernel.step_payload import is_single_transfer_step
 from engine.core.cross_group.plan import DIGEST_BYTES, DIGEST_PERSON, PLAN_VERSION, RESOLVED_PLAN_VERSION
 from engine.core.cross_group.states import STEPS_WITH_ALL_LEGS, Step
 from engine.core.cross_group.step_fields import (
@@ -377,18 +378,23 @@ class StepScan(NamedTuple):
     """The latest timestamp that the steps carry from another group, or 0."""
     break_count: int
     """The number of steps whose kind, groups, reason or time does not continue the steps before them."""
-    has_chain: bool
+    are_single: bool
+    """Whether each step's transaction is one transfer, so that the steps fit the compact format."""
+    has_dependents: bool
+    """Whether any transfer has an original."""
 
 
 @entry((CONTIGUOUS_REQUEST_ROWS_TYPE, CONTIGUOUS_REQUEST_ROWS_TYPE, SIDES_TYPE))
-def _scan_steps(steps: Words, rows: Words, sides: Sides) -> tuple[int, np.uint64, int, bool]:
+def _scan_steps(steps: Words, rows: Words, sides: Sides) -> tuple[int, np.uint64, int, bool, bool]:
     kinds = break_count = 0
-    has_chain = False
+    are_single, has_dependents = True, False
     remote_ns = increment_ns = np.uint64(0)
     for index in range(len(steps)):
         (step, _, _, leg_count), (first_row, end_row, _) = read_step(steps, index), read_row_range(steps, index)
         kinds |= 1 << (step & 31)
-        has_chain |= max(leg_count, end_row - first_row) > 1
+        are_single = are_single and is_single_transfer_step(steps, rows, np.int64(index))
+        for row in range(first_row, end_row):
+            has_dependents |= _IS_DEPENDENT[read_kind_and_flags(rows, row)[0]]
         time_ns = steps[index, TIME_WORD]
         if step == Step.DECIDE:
             remote_ns = max(remote_ns, time_ns)
@@ -404,7 +410,7 @@ def _scan_steps(steps: Words, rows: Words, sides: Sides) -> tuple[int, np.uint64
                 or sides[first_row, 0] != sides[first_row - 1, 0]
                 or sides[first_row, 1] != sides[first_row - 1, 1]
             )
-    return kinds, remote_ns, break_count, has_chain
+    return kinds, remote_ns, break_count, are_single, has_dependents
 
 
 def scan_steps(record: StepRecord) -> StepScan:

@@ -691,7 +691,7 @@ class RaftLog:
             if self._sender.is_only_voter:
                 self._became_durable()
         else:
-            self._wal.add(record, log_index, term)
+            self._wal.segmented_log.append(term, record)
             self._scheduler.request_turn()
         self._pending.add(log_index, term, len(record), callback)
         return log_index, term

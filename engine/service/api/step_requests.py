@@ -68,8 +68,9 @@ from engine.rpc.grpc.server import Context
 from engine.rpc.short_calls import CallContinuation, Reply
 from engine.rpc.tcp_transport.frames import FRAME_BYTES_MAX
 from engine.rpc.tcp_transport.server import RESPONSE_BYTES_MAX
+from engine.rpc.wire.fields import split_leading_field
 from engine.rpc.wire.posts import serialize_log_index, serialize_packed_results
-from engine.rpc.wire.steps import MUST_WAIT, encode_answers, join_part_responses, split_rows
+from engine.rpc.wire.steps import MUST_WAIT, join_part_responses
 from engine.service.api.post_requests import PostRequest, can_post_at_once, finish_post, has_plain_outcomes, serve_post
 from engine.service.callers import (
     RequestMetadata,
@@ -357,13 +358,13 @@ class Part(ABC):
         if self._has_unlogged_texts():
             self._continue(_return_answers(answers, log_index))
         else:
-            self._end(encode_answers(answers, log_index))
+            self._end(_encode_answers(answers, log_index))
 
     def _has_unlogged_texts(self) -> bool:
         pipeline, texts = self._replica.pipeline, self._caller.texts
         if not texts or pipeline.texts.are_applied(texts):
             return False
-        return pipeline.sealer is None or pipeline.sealer.is_ready(texts)  # Otherwise their rows have got a fault.
+        return pipeline.has_key(texts)  # Otherwise their rows have got a fault.
 
     def _continue(self, rest: Coroutine[Any, Any, Answers]) -> None:
         def end(response: bytes | Fault) -> None:
@@ -382,7 +383,7 @@ class Part(ABC):
                 await self._replica.log_texts(self._caller.texts, self._deadline_s, frees=True)
         except CallFailed as error:
             raise CallFailed(after_unknown(error.fault)) from error
-        return encode_answers(*answers)
+        return _encode_answers(*answers)
 
     def _end(self, response: bytes | Fault) -> None:
         self.response, on_end = response, self._on_end
@@ -402,7 +403,7 @@ class StepsPart(Part):
         write: Steps | Runs
         if is_run_payload(payload):
             write = wrap_runs(*read_valid_runs(rows, payload, replica.identity.group), caller, deadline_s)
-            is_held = replica.prepare_gate.has_waiters or mask_skipped_rows(replica, write.items.record) is not None
+            is_held = bool(replica.prepare_gate.waiters) or mask_skipped_rows(replica, write.items.record) is not None
         else:
             write = wrap_steps(read_valid_steps(bytes(rows), payload, replica.identity.group), caller, deadline_s)
             is_held = has_obstacle(replica, write)
@@ -522,7 +523,7 @@ async def _return_answers(answers: bytes, log_index: int) -> Answers:
 
 def _parse_request(data: bytes) -> tuple[StepRequest, memoryview]:
     """Return a request and its rows. If the rows lead the message, they are not copied and the request omits them."""
-    leading_rows, other_fields = split_rows(data)
+    leading_rows, other_fields = split_leading_field(StepRequest.ROWS_FIELD_NUMBER, data)
     try:
         request = StepRequest.FromString(bytes(other_fields))
     except DecodeError as error:
@@ -549,6 +550,11 @@ def _combine_responses(results: list[bytes | Fault], format_level: int, busy_s: 
                 excess_bytes -= len(responses[index])
                 responses[index] = _encode_fault(_ANSWERS_TOO_LARGE)
     return join_part_responses(responses, format_level, int(busy_s * 1e6))
+
+
+def _encode_answers(answers: bytes, log_index: int) -> bytes:
+    """Serialize a `PartResponse` with answers. The same bytes are the `StepResponse` to a plain request."""
+    return PartResponse(answers=answers, log_index=log_index).SerializeToString()
 
 
 def _encode_fault(fault: Fault) -> bytes:

@@ -18,7 +18,7 @@ from engine.core.cross_group.kernel.open_transactions import PLAN, POSITION
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import StepRecord
 from engine.core.cross_group.step_responses import IN_DOUBT, StepResponses, blank_step_responses, doubts_plan
-from engine.core.formats.records import CREDIT, DEBIT, DEPENDENT_KINDS, FOLLOWED, ID, KIND_BYTE, Kind, Words, as_records
+from engine.core.formats.records import CREDIT, DEBIT, DEPENDENT_KINDS, FOLLOWED, ID, KIND_BYTE, Words, as_records
 from engine.core.formats.words import LOW_16_MASK
 from engine.core.outcomes import Outcome
 from engine.rpc.groups.outages import DOWN_GROUP_BASE
@@ -46,7 +46,6 @@ ACCOUNT_PAIRS_PER_JOB_MAX: Final = 64
 BLOCKERS_MAX: Final = 32
 """Maximum number of overdue reservations that a request expires, and of blockers that it checks for an outage."""
 _DEPENDENT_KINDS: Final = tuple(sorted(DEPENDENT_KINDS))
-_INDEPENDENT_KINDS: Final = bytes((Kind.POST, Kind.RESERVE))
 _FIRST_STEPS: Final = (Step.RESERVE, Step.DECIDE)
 
 
@@ -159,8 +158,7 @@ def _list_blockers(machine: StateMachine, ids: Words) -> list[tuple[list[int], l
 
 def may_have_early_dependent(replica: Replica, steps: StepRecord) -> bool:
     """Return, without waiting, whether the steps must pass `hold_early_dependents`."""
-    may_depend = _list_kinds(steps.rows).tobytes().strip(_INDEPENDENT_KINDS)
-    if not may_depend or not len(dependents := steps.rows[_find_dependents(steps)]):
+    if not len(dependents := steps.rows[_find_dependents(steps)]):
         return False
     return not (
         len(dependents) <= INLINE_ROWS_MAX
@@ -195,14 +193,10 @@ def _has_applied_own_term(replica: Replica) -> bool:
     return replica.machine.head.term == replica.log.status().term
 
 
-def _list_kinds(rows: Words) -> npt.NDArray[np.uint8]:
-    return rows.view(np.uint8)[:, KIND_BYTE]
-
-
 def _find_dependents(record: StepRecord) -> npt.NDArray[np.int64]:
     """Return the indexes of the rows that have an original, in a transaction's first step in this group."""
     is_first_step = is_one_of(record.steps["step"], _FIRST_STEPS).repeat(record.steps["rows"])
-    return np.flatnonzero(is_first_step & is_one_of(_list_kinds(record.rows), _DEPENDENT_KINDS))
+    return np.flatnonzero(is_first_step & is_one_of(record.rows.view(np.uint8)[:, KIND_BYTE], _DEPENDENT_KINDS))
 
 
 def _are_originals_applied(machine: StateMachine, dependents: Words) -> bool:

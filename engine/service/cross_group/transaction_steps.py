@@ -90,7 +90,7 @@ def has_obstacle(replica: Replica, write: Steps) -> bool:
     record, caller, recalls = write.items.record, write.caller, replica.recalls
     if caller.attempt > 1 or write.items.kinds & 1 << _ASK:
         return True
-    if replica.prepare_gate.has_waiters or replica.steps_in_doubt.has_entries:
+    if replica.prepare_gate.waiters or replica.steps_in_doubt.has_entries:
         return True
     if recalls.buckets.has_buckets:
         if recalls.pending_steps or recalls.needs_attention(record.rows):
@@ -99,7 +99,7 @@ def has_obstacle(replica: Replica, write: Steps) -> bool:
             return True
     if caller.never_waits and _is_probable_retry(replica, record):
         return True
-    return may_have_early_dependent(replica, record)
+    return write.items.has_dependents and may_have_early_dependent(replica, record)
 
 
 async def handle_steps(
@@ -211,7 +211,7 @@ def _split_into_jobs(queried_steps: StepRecord) -> list[StepRecord]:
 async def _pass_gate(replica: Replica, record: StepRecord, caller: Caller, deadline_s: float) -> StepBatchResult:
     """Log the steps, unless they must let waiting requests (`PrepareGate`) or a prepared original go first."""
     may_be_early = may_have_early_dependent(replica, record)
-    if not may_be_early and not replica.prepare_gate.has_waiters:
+    if not may_be_early and not replica.prepare_gate.waiters:
         return await _log_unless_in_doubt(replica, record, caller, deadline_s)
     outcomes = StepBatchResult(blank_step_responses(len(record.steps)), 0)
     if may_be_early:
@@ -387,7 +387,7 @@ def mask_skipped_rows(replica: Replica, request: RunRequest) -> Mask | None:
     first, or None if there are none.
     """
     is_held = mask_forced_on_limits(replica.machine.ledger_state, request.rows)
-    if replica.prepare_gate.has_waiters:
+    if replica.prepare_gate.waiters:
         is_gated = replica.prepare_gate.mask_held_rows(request.rows) & (request.sides[:, 0] == replica.identity.group)
         is_held = is_gated if is_held is None else is_held | is_gated
     return is_held if is_held is not None and is_held.any() else None

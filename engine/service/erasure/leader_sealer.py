@@ -37,27 +37,27 @@ class LeaderSealer:
         self._sealer: TextSealer | None = None
         self._checked_tree: KeyTree | None = None
         self._task: asyncio.Task[None] | None = None
-        self._hold: asyncio.Event | None = None
+        self.hold: asyncio.Event | None = None
         """Writes wait for this event in step 2."""
         self.refusal: Fault | None = None
         """The fault of step 3, while it applies."""
 
     def is_ready(self, texts: Texts) -> bool:
         """Return whether a write with these texts may be admitted at once, and otherwise acquire a key tree."""
-        if self._hold is not None:
+        if self.hold is not None:
             return False
         if self._sealer is not None or not (texts and any(map(needs_sealing, texts.values()))):
             return True
         if self._task is None and self._replica.is_leader:
-            self._hold = hold = asyncio.Event()
+            self.hold = hold = asyncio.Event()
             self._loop.call_later(HOLD_S_MAX, self._end_hold, hold)
             self._task = start_background_task(self._acquire_tree(hold), "acquiring a key tree")
         return False
 
     async def find_fault(self, texts: Texts) -> Fault | None:
         """Wait for the end of step 2, and return the fault of the transfers that have these texts, if any."""
-        if not self.is_ready(texts) and self._hold is not None:
-            await self._hold.wait()
+        if not self.is_ready(texts) and self.hold is not None:
+            await self.hold.wait()
         if self._sealer is not None or not any(map(needs_sealing, texts.values())):
             return None
         return (self.refusal or _STILL_WRITING) if self._replica.is_leader else self._replica.not_leader_fault()
@@ -76,7 +76,7 @@ class LeaderSealer:
 
     def _end_hold(self, hold: asyncio.Event) -> None:
         def admit_later_writes() -> None:
-            self._hold = None if self._hold is hold else self._hold
+            self.hold = None if self.hold is hold else self.hold
 
         hold.set()
         self._loop.call_soon(admit_later_writes)  # The tasks that have waited run first.

@@ -74,14 +74,11 @@ class PrepareGate:
 
     def __init__(self, clock_ns: Callable[[], int]) -> None:
         """`clock_ns` returns the group's time."""
-        self._clock_ns, self._waiters, self._expires_ns = clock_ns, dict[Hashable, _Waiter](), 0
+        self._clock_ns, self._expires_ns = clock_ns, 0
+        self.waiters = dict[Hashable, _Waiter]()
+        """The requests that may be waiting. Prepares must pass the gate while there are any, which drops old ones."""
         self._since_ns = OrderedDict[bytes, int]()
         """The time at which each recent request was first in doubt, by its id, with the oldest first."""
-
-    @property
-    def has_waiters(self) -> bool:
-        """Whether a request may be waiting. If not, prepares need not pass the gate."""
-        return bool(self._waiters) and self._clock_ns() < self._expires_ns
 
     def mask_awaiting_all(self, ids: npt.NDArray[np.void], reasons: npt.NDArray[np.uint64]) -> Mask:
         """Note that requests are in doubt, and return which of them need an account without prepared legs.
@@ -112,31 +109,31 @@ class PrepareGate:
         """
         now_ns = self._clock_ns()
         if now_ns >= self._expires_ns:
-            self._waiters.clear()
-        earlier = self._waiters.pop(key, None)
-        if (meets_lock or is_prepared or awaits_all) and len(self._waiters) < WAITERS_MAX:
+            self.waiters.clear()
+        earlier = self.waiters.pop(key, None)
+        if (meets_lock or is_prepared or awaits_all) and len(self.waiters) < WAITERS_MAX:
             expires_ns = now_ns + (WAITER_TTL_NS if is_prepared else TURN_NS)
             holds_all_until_ns = max(earlier.holds_all_until_ns if earlier else 0, awaits_all * (now_ns + TURN_NS))
             turns_ns = (now_ns + TURN_NS if meets_lock else 0), holds_all_until_ns
             is_new_balancing = is_balancing and not (is_prepared or awaits_all)
-            self._waiters[key] = _Waiter(accounts, is_prepared, is_new_balancing, expires_ns, *turns_ns)
+            self.waiters[key] = _Waiter(accounts, is_prepared, is_new_balancing, expires_ns, *turns_ns)
             self._expires_ns = max(self._expires_ns, expires_ns)
 
     def remove_waiter(self, key: Hashable) -> None:
         """Forget a request that no longer waits."""
-        self._waiters.pop(key, None)
+        self.waiters.pop(key, None)
 
     def remove_steps(self, steps: npt.NDArray[np.void]) -> None:
         """Forget the waits of these steps, of dtype `STEP`, which have final responses."""
-        keys = {key for key in self._waiters if isinstance(key, bytes)}
+        keys = {key for key in self.waiters if isinstance(key, bytes)}
         for key in steps["chain_id"][_mask_ids(steps["chain_id"], keys)].tolist():
             self.remove_waiter(key)
 
     def favor_waiters(self, transaction: PlannedTransaction, latency_ns: int) -> bool:
         """Hold all prepares for the steps that wait for a transaction, and return whether there may be such steps."""
         accounts = {account for leg in LEG_SUMMARY.iter_unpack(transaction.rows) for account in leg[:2]}
-        now_ns, has_waiter = self._clock_ns(), self.has_waiters and len(self._waiters) >= WAITERS_MAX
-        for waiter in self._waiters.values():
+        has_waiter = (now_ns := self._clock_ns()) < self._expires_ns and len(self.waiters) >= WAITERS_MAX
+        for waiter in self.waiters.values():
             if waiter.is_prepared and now_ns < waiter.expires_ns and not accounts.isdisjoint(waiter.accounts):
                 waiter.holds_all_until_ns, has_waiter = now_ns + TURN_NS + 3 * latency_ns, True
         return has_waiter
@@ -149,8 +146,8 @@ class PrepareGate:
             set[bytes](),
             set[bytes](),
         )
-        self._waiters = {key: waiter for key, waiter in self._waiters.items() if now_ns < waiter.expires_ns}
-        for waiter in self._waiters.values():
+        self.waiters = {key: waiter for key, waiter in self.waiters.items() if now_ns < waiter.expires_ns}
+        for waiter in self.waiters.values():
             if now_ns < waiter.holds_all_until_ns:
                 all_accounts.update(waiter.accounts)
             elif now_ns < waiter.holds_locks_until_ns:
@@ -170,7 +167,7 @@ class PrepareGate:
         is_held &= record.steps["step"] == Step.RESERVE
         for index in np.flatnonzero(is_held).tolist():
             # Waiting sweeps are held too, because a queue of them would pass the lock from one to the next.
-            waiter = self._waiters.get(record.steps["chain_id"][index].tobytes())
+            waiter = self.waiters.get(record.steps["chain_id"][index].tobytes())
             is_held[index] = waiter is None or waiter.is_new_balancing
         return is_held
 

@@ -385,12 +385,8 @@ class InDoubtStepCache:
         """The blocking transactions and the cached response for each blocked two-phase commit step, keyed by
         transaction hash and step kind.
         """
-        self._until_s = 0.0
-
-    @property
-    def has_entries(self) -> bool:
+        self._until_s, self.has_entries = 0.0, False
         """Whether the cache may hold an unexpired entry."""
-        return self._until_s > 0 and asyncio.get_running_loop().time() < self._until_s
 
     async def find_still_in_doubt(self, record: StepRecord) -> tuple[npt.NDArray[np.bool_], StepResponses]:
         """Find the two-phase commit steps that the cache shows to be still blocked by undecided transactions.
@@ -398,6 +394,7 @@ class InDoubtStepCache:
         Returns a mask with one entry per step of `record`, and the cached responses to the blocked steps.
         """
         entries, now_s = [self._entries.get(key) for key in build_step_keys(record)], asyncio.get_running_loop().time()
+        self.has_entries = now_s < self._until_s
         blockers_by_key = {id(entry[0]): entry[0] for entry in entries if entry is not None}
         unexpired_blockers = {key: entry for key, entry in blockers_by_key.items() if now_s < entry.until_s}
         open_flags = (
@@ -441,7 +438,7 @@ class InDoubtStepCache:
             blockers = _StepBlockers(
                 open_transactions, since_s, now_s + min(max(CACHE_TTL_S_MIN, now_s - since_s), CACHE_TTL_S_MAX)
             )
-            self._until_s = max(self._until_s, blockers.until_s)
+            self._until_s, self.has_entries = max(self._until_s, blockers.until_s), True
             self._entries.update({keys[index]: (blockers, responses[index]) for index in in_doubt_indexes.tolist()})
 
 

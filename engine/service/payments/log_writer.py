@@ -13,7 +13,6 @@ from engine.payments.group_messages import Values, decode_log_entries, encode_me
 from engine.rpc.faults import CallFailed, overloaded, stale_placement
 from engine.service.background_tasks import start_background_task
 from engine.service.pipeline.kinds import wrap_payment_entries
-from engine.service.pipeline.transfers import owns_ids
 from engine.service.pipeline.write import Caller
 from engine.service.replica import Replica
 
@@ -59,7 +58,7 @@ class PaymentLogWriter:
         """Fail unless this group owns the slots of the accounts, and therefore the facts of their payments."""
         replica = self._replica
         is_only_group = replica.settings().only_group == replica.identity.group
-        if accounts and not is_only_group and not owns_ids(ids_to_words(accounts), replica.machine.ledger_state):
+        if accounts and not is_only_group and not replica.machine.ledger_state.owns_ids(ids_to_words(accounts)):
             raise CallFailed(stale_placement("another group stores the terms of this payment; retry at a router"))
 
     def find_open_plan(self, payment: bytes) -> OpenPlan | None:

@@ -246,11 +246,9 @@ class Refusal(NamedTuple):
 class TableBudget:
     """Decides whether a request fits in the group's tables. Use it only on the event loop."""
 
-    def __init__(
-        self, limits: TableRows, get_state: Callable[[], LedgerState], look_up: Callable[[Words], Awaitable[Mask]]
-    ) -> None:
+    def __init__(self, limits: TableRows, machine: StateMachine, look_up: Callable[[Words], Awaitable[Mask]]) -> None:
         """`look_up` runs `mask_known_ids` on the apply thread."""
-        self.limits, self._get_state, self._look_up = limits, get_state, look_up
+        self.limits, self._machine, self._look_up = limits, machine, look_up
         self.account_counter = AccountCounter()
         self._admitted_rows = 0
         self._uncounted: dict[AnyWrite, None] = {}
@@ -261,13 +259,16 @@ class TableBudget:
     @property
     def used(self) -> TableRows:
         """The applied rows. Until `account_counter` is up to date, the accounts may include those of other groups."""
-        state = self._get_state()
+        state = self._machine.ledger_state
         accounts = state.account_count - self.account_counter.other_count
         return TableRows(accounts, state.open_reservation_count, state.open_transaction_count)
 
     def has_room(self, row_count: int) -> bool:
         """Return whether a request of `row_count` rows fits, whatever it and the admitted requests contain."""
-        counters, (accounts_max, reservations_max, transactions_max) = self._get_state().counter_words, self.limits
+        counters, (accounts_max, reservations_max, transactions_max) = (
+            self._machine.ledger_state.counter_words,
+            self.limits,
+        )
         row_count += self._admitted_rows
         transactions = counters[TRANSACTION_COUNT] + row_count
         return (
@@ -293,7 +294,7 @@ class TableBudget:
         if not self._mask_excess(needs, needs.counts.cumsum(axis=0)).any():
             return Measurement(needs, np.zeros(len(needs.rows), np.bool_))
         if needs.counts[:, ACCOUNTS].any():
-            await self.account_counter.update(self._get_state())
+            await self.account_counter.update(self._machine.ledger_state)
         is_known = await self._look_up(needs.rows)
         return Measurement(needs.omit_known(is_known), is_known)
 
@@ -303,9 +304,9 @@ class TableBudget:
         if not is_excess.any():
             return None
         table = int(is_excess.any(axis=0).argmax())
-        name = TableRows._fields[table]
+        name, group = TableRows._fields[table], self._machine.ledger_state.group
         message = (
-            f"group {self._get_state().group} is at its limit of {self.limits[table]} {name.replace('_', ' ')}: "
+            f"group {group} is at its limit of {self.limits[table]} {name.replace('_', ' ')}: "
             f"{_REMEDIES[table]}, or raise `{name}_max` under `limits` in cluster.yml; then retry with the same ids"
         )
         fault = Fault(RESOURCE_EXHAUSTED, Reason.GROUP_FULL, message, retry_after_ms=PUSHBACK_GROUP_FULL_MS)
@@ -327,7 +328,7 @@ class TableBudget:
         return is_excess
 
     def _count_needs(self, write: AnyWrite) -> TableNeeds:
-        request, group = cast(Any, write.kind.view_rows)(write), self._get_state().group
+        request, group = cast(Any, write.kind.view_rows)(write), self._machine.ledger_state.group
         if isinstance(request, RunRequest):
             return count_run_needs(request, group)
         if isinstance(request, StepRecord):

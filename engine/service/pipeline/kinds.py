@@ -52,7 +52,7 @@ def validate_claims(write: Claims, state: LedgerState) -> None:
             f"bytes; got {len(write.items)} bytes; check that the router and this node run the same release"
         )
         raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, message, field="claims"))
-    if write.caller.epoch is not None and not transfers.owns_ids(decode_claims(write.items), state):
+    if write.caller.epoch is not None and not state.owns_ids(decode_claims(write.items)):
         message = "another group checks the uniqueness of these ids; retry with the current map of accounts to groups"
         raise CallFailed(stale_placement(message))
 
@@ -87,8 +87,9 @@ TRANSFERS: Final = WriteKind(
     noun="transfers",
     record_kind=RecordKind.EVENTS,
     bytes_max=lambda limits: limits.admission_queue_bytes_max,
-    bytes_target=lambda queue: transfers.count_target_rows(queue.limits) * RECORD_BYTES,
+    bytes_target=lambda queue: queue.target_rows * RECORD_BYTES,
     validate=transfers.validate_transfers,
+    select_new_rows=lambda write, _: as_words(write.items),
     fill=transfers.fill_transfers,
     pack=transfers.pack_transfers,
     respond=transfers.store_transfer_results,
@@ -110,7 +111,7 @@ STEPS: Final = WriteKind(
     record_kind=RecordKind.STEPS,
     bytes_max=lambda limits: limits.step_queue_bytes_max,
     bytes_target=steps.compute_step_target,
-    validate=steps.validate_step_ids,
+    select_new_rows=steps.select_opening_rows,
     fill=steps.fill_steps,
     pack=steps.pack_steps,
     respond=steps.store_step_responses,
@@ -121,7 +122,7 @@ RUNS: Final = dataclasses.replace(
     STEPS,
     version=RUN_RULES,
     bytes_target=steps.compute_run_target,
-    validate=steps.validate_run_ids,
+    select_new_rows=steps.select_prepared_rows,
     fill=steps.fill_runs,
     pack=steps.pack_runs,
     respond=steps.store_run_results,
@@ -176,11 +177,12 @@ def wrap_marked(rows: Words, caller: Caller, deadline_s: float, marks: bytes = b
 def wrap_steps(record: StepRecord, caller: Caller, deadline_s: float, marks: bytes = b"") -> Steps:
     """Return a write of valid two-phase commit steps, with any encoded account marks."""
     scan, count, row_count = scan_steps(record), len(record.steps), len(record.rows)
-    is_batched = record.compact and not len(record.amounts) and scan.break_count <= count // steps.STEPS_PER_BREAK_MIN
+    is_batched = scan.are_single and not len(record.amounts) and scan.break_count <= count // steps.STEPS_PER_BREAK_MIN
     sizes = count, row_count, record.steps.nbytes + steps.ROW_BYTES * row_count + record.amounts.nbytes
-    write: Steps = Write(STEPS, steps.StepItems(record, scan.kinds, is_batched), [], caller, deadline_s, sizes)
+    items = steps.StepItems(record, scan.kinds, is_batched, scan.has_dependents)
+    write: Steps = Write(STEPS, items, [], caller, deadline_s, sizes)
     write.marks = marks
-    _classify(write, scan.remote_ns, has_chain=scan.has_chain)
+    _classify(write, scan.remote_ns, has_chain=not scan.are_single)
     return write
 
 

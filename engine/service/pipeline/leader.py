@@ -61,6 +61,7 @@ from engine.pacing.turns import RecordPacer, RoundTurns, Turns
 from engine.replication.interface import IMMEDIATE_RECORD_BYTES_MAX, NotProposed, ReplicatedLog, Role
 from engine.rpc.faults import (
     CALLER_CANCELLED,
+    IDS_NOT_CLAIMED,
     CallFailed,
     Fault,
     Logged,
@@ -80,7 +81,6 @@ from engine.service.pipeline.texts import RecentTexts, Sealer, count_text_bytes,
 from engine.service.pipeline.thawing import INLINE_ROWS_MAX, Thawer
 from engine.service.pipeline.transfers import (
     Transfers,
-    count_target_rows,
     ends_in_open_chain,
     submit_other_rows,
     wrap_rows,
@@ -197,7 +197,7 @@ class Pipeline:
         """The admitted writes that have not ended."""
         self.queues = {kind: WriteQueue(kind, config.limits, loop, self._may_block) for kind in KINDS}
         self.map_budget = MapBudget(machine.store.map_bytes_max)
-        self.table_budget = TableBudget(table_limits, lambda: machine.ledger_state, self._look_up_ids)
+        self.table_budget = TableBudget(table_limits, machine, self._look_up_ids)
         self.pause = CrossGroupPause(machine, self.applier, config, self.admitted)
         self.thawer = Thawer(machine, self.applier, log, self.admitted, self._log_cold_change, self._require_leadership)
         self.texts, self._deadlines = RecentTexts(), DeadlineWatch[AnyWrite](loop, self._expire)
@@ -231,7 +231,11 @@ class Pipeline:
 
     def can_admit(self, write: AnyWrite) -> bool:
         """Return whether a write may go to `admit` at once. Otherwise it needs `submit`, which can wait."""
-        return (self.sealer is None or self.sealer.is_ready(write.texts)) and self._has_no_obstacle(write)
+        return self.has_key(write.texts) and self._has_no_obstacle(write)
+
+    def has_key(self, texts: Texts) -> bool:
+        """Return whether a write with these texts need not wait for an encryption key, and otherwise request one."""
+        return (sealer := self.sealer) is None or not (texts or sealer.hold) or sealer.is_ready(texts)
 
     def _has_no_obstacle(self, write: AnyWrite) -> bool:
         if (kind := write.kind).view_rows is None:
@@ -244,9 +248,13 @@ class Pipeline:
 
     def admit(self, write: AnyWrite) -> None:
         """Queue a write, or raise `CallFailed`, in which case none of it will be logged. Call `wake` next."""
-        kind = write.kind
+        kind, state = write.kind, self._machine.ledger_state
         if kind.validate is not None:
-            kind.validate(write, self._machine.ledger_state)
+            kind.validate(write, state)
+        # This reads only the placement. Applying the record searches for claims (`engine.core.cross_group.id_claims`).
+        select_unclaimed = kind.select_new_rows if write.caller.has_unclaimed_ids else None
+        if select_unclaimed is not None and not state.owns_ids(select_unclaimed(write, state.group)):
+            raise CallFailed(IDS_NOT_CLAIMED)
         needs_gate = not self._machine.store.has_newest_version and (
             kind.needs_newest_version(write) or any(map(is_opaque_key, write.texts))
         )
@@ -452,9 +460,7 @@ class Pipeline:
     def _is_due(self, queue: WriteQueue, awaits_senders: bool) -> bool:
         """Return whether the waiting writes of a queue should get a record now."""
         is_bulk = queue.kind is TRANSFERS and not queue.urgent
-        if is_bulk and queue.items_in_flight >= self._limits.log_records_in_flight_max * count_target_rows(
-            self._limits
-        ):
+        if is_bulk and queue.items_in_flight >= self._limits.log_records_in_flight_max * queue.target_rows:
             return False  # The larger records of bulk must not put more rows ahead of the next live call.
         if self._pacer.is_pipelining:
             return True

@@ -18,7 +18,6 @@ import numpy as np
 import numpy.typing as npt
 
 from engine import failpoints
-from engine.config import LimitsConfig
 from engine.core.bounds import (
     BATCH_TRANSFERS_MAX,
     CHAIN_LEGS_MAX,
@@ -28,7 +27,7 @@ from engine.core.bounds import (
     TRANSACTION_GROUPS_MAX,
 )
 from engine.core.checks.validation import fault_text, faults_of
-from engine.core.cross_group.kernel.step_payload import RUN_WORDS, are_single_transfer_steps
+from engine.core.cross_group.kernel.step_payload import RUN_WORDS
 from engine.core.cross_group.plan import PlanFault
 from engine.core.cross_group.runs.request import (
     SETTLED_ROWS_MAX,
@@ -60,11 +59,9 @@ from engine.core.cross_group.step_responses import (
     split_step_responses,
 )
 from engine.core.formats.log_record import CALLER, HEADER_BYTES
-from engine.core.formats.records import RECORD_BYTES, as_words
-from engine.core.ledger_state import LedgerState
+from engine.core.formats.records import RECORD_BYTES, Words, as_words
 from engine.failpoints import Failpoint
 from engine.rpc.faults import IDS_NOT_CLAIMED, CallFailed, Reason, invalid
-from engine.service.pipeline.transfers import count_target_rows, require_own_ids
 from engine.service.pipeline.write import Caller, Packed, Slice, Write, WriteQueue, list_callers
 from engine.storage.apply.record_applier import Results
 
@@ -153,6 +150,7 @@ class StepItems(NamedTuple):
     """The bit `1 << step` of each `Step` that occurs."""
     is_batched: bool
     """Whether each step takes only `BATCHED_STEP_BYTES` in the log."""
+    has_dependents: bool
 
 
 class RunItems(NamedTuple):
@@ -182,11 +180,12 @@ def read_valid_steps(rows: bytes, payload: bytes, group: int) -> StepRecord:
             "split the request"
         )
         raise CallFailed(invalid(Reason.BATCH_TOO_LARGE if len(record.steps) else Reason.BATCH_EMPTY, message))
-    return StepRecord(record.rows, record.steps, record.sides, record.amounts, validate_steps(record, group))
+    validate_steps(record, group)
+    return record
 
 
-def validate_steps(record: StepRecord, group: int) -> bool:
-    """Return whether valid steps fit the compact format. Raises `CallFailed` (INVALID_ARGUMENT) for invalid steps."""
+def validate_steps(record: StepRecord, group: int) -> None:
+    """Raise `CallFailed` (INVALID_ARGUMENT) if `group` must not log one of the steps."""
     if (invalid_step := find_invalid_step(record, group)) is not None:
         error, index, transfer_fault = invalid_step
         if transfer_fault:
@@ -202,9 +201,6 @@ def validate_steps(record: StepRecord, group: int) -> bool:
                 item=index,
             )
         )
-    if len(record.steps) != len(record.rows):
-        return False
-    return bool(are_single_transfer_steps(*view_step_arrays(record), np.uint64(group)))
 
 
 def read_valid_runs(rows: bytes | memoryview, payload: bytes, group: int) -> tuple[RunRequest, int]:
@@ -238,43 +234,39 @@ def read_valid_runs(rows: bytes | memoryview, payload: bytes, group: int) -> tup
     return request, settled_count
 
 
-def validate_step_ids(write: Steps, state: LedgerState) -> None:
-    """Raise `CallFailed` if an unclaimed id needs another group, or if another group may store its transfer first."""
-    if write.caller.has_unclaimed_ids:
-        record, group = write.items.record, state.group
-        # The coordinators of a resolved plan's originals are participants too.
-        has_other_originals = bool({*record.amounts["original_coordinator"].tolist()} - {0, group + 1})
-        is_opening = np.empty(len(record.rows), np.bool_)
-        if not mark_opening_rows(*view_step_arrays(record), group, has_other_originals, is_opening):
-            raise CallFailed(IDS_NOT_CLAIMED)
-        require_own_ids(record.rows.compress(is_opening, axis=0), state)
+def select_opening_rows(write: Steps, group: int) -> Words:
+    """Return the transfers that no other group has stored. Raises `CallFailed` if another may store one first."""
+    record = write.items.record
+    # The coordinators of a resolved plan's originals are participants too.
+    has_other_originals = bool({*record.amounts["original_coordinator"].tolist()} - {0, group + 1})
+    is_opening = np.empty(len(record.rows), np.bool_)
+    if not mark_opening_rows(*view_step_arrays(record), group, has_other_originals, is_opening):
+        raise CallFailed(IDS_NOT_CLAIMED)
+    return record.rows.compress(is_opening, axis=0)
 
 
-def validate_run_ids(write: Runs, state: LedgerState) -> None:
-    """Raise `CallFailed` if the unclaimed id of a transfer that this group prepares needs another group."""
-    if write.caller.has_unclaimed_ids:
-        rows, headers = write.items.record.rows, write.items.record.runs[:, 0].tolist()
-        if not all(is_prepare := [header >> 32 & 0xFF == _RESERVE for header in headers]):
-            rows = rows.compress(np.repeat(is_prepare, [header & 0xFFFF_FFFF for header in headers]), axis=0)
-        require_own_ids(rows, state)
+def select_prepared_rows(write: Runs, _group: int) -> Words:
+    """Return the transfers that this group prepares."""
+    rows, headers = write.items.record.rows, write.items.record.runs[:, 0].tolist()
+    if all(is_prepare := [header >> 32 & 0xFF == _RESERVE for header in headers]):
+        return rows
+    return rows.compress(np.repeat(is_prepare, [header & 0xFFFF_FFFF for header in headers]), axis=0)
 
 
 def compute_step_target(queue: WriteQueue) -> int:
     """Return the size of a full record that starts with the next waiting steps."""
-    bytes_target, batched_target = _compute_targets(queue.limits)
+    bytes_target, batched_target = _compute_targets(queue)
     return batched_target if next(iter(queue.urgent or queue.ordinary)).items.is_batched else bytes_target
 
 
-def _compute_targets(limits: LimitsConfig) -> tuple[int, int]:
-    bytes_target = min(
-        STEPS_TARGET_MULTIPLIER * count_target_rows(limits) * STEP_BYTES, SHARED_RECORD_BYTES_MAX * 3 // 4
-    )
+def _compute_targets(queue: WriteQueue) -> tuple[int, int]:
+    bytes_target = min(STEPS_TARGET_MULTIPLIER * queue.target_rows * STEP_BYTES, SHARED_RECORD_BYTES_MAX * 3 // 4)
     return bytes_target, min(BATCHED_TARGET_MULTIPLIER * bytes_target, BATCHED_BYTES_MAX)
 
 
 def fill_steps(queue: WriteQueue) -> list[Slice]:
     """Take the steps of the next record. The steps of open transactions go first."""
-    bytes_target, batched_target = _compute_targets(queue.limits)
+    bytes_target, batched_target = _compute_targets(queue)
     slices, is_batched, room_bytes = list[Slice](), True, batched_target
     while room_bytes > 0 and len(slices) < LOG_RECORD_CALLERS_MAX and (write := queue.peek()):
         if is_batched and not write.items.is_batched:
@@ -378,7 +370,7 @@ def store_run_results(slices: list[Slice], results: Results) -> None:
 
 
 def _reach_failpoints(points: Mapping[Step, Failpoint], slices: list[Slice]) -> None:
-    if failpoints.is_armed():
+    if failpoints.armed:
         for step in sorted(points):
             if any(piece.write.items.kinds >> step & 1 for piece in slices):
                 failpoints.reach(points[step])

@@ -5,6 +5,7 @@ logged texts are skipped. An older text must be logged again, because its key ma
 (`engine.storage.erasure.text_uses`). Use this module only on the event loop.
 """
 
+import asyncio
 from bisect import bisect_left
 from collections.abc import Iterable
 from itertools import accumulate
@@ -34,6 +35,8 @@ class Sealer(Protocol):
 
     refusal: Fault | None
     """The fault that transfers with texts currently get, if any."""
+    hold: asyncio.Event | None
+    """While it is present, even the writes without texts wait for this event."""
 
     def is_ready(self, texts: Texts) -> bool:
         """Return whether a write with these texts may be admitted at once. Otherwise it needs `find_fault`."""

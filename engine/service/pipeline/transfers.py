@@ -29,7 +29,6 @@ from engine.core.bounds import (
 from engine.core.cross_group.runs.results import CombinedResults
 from engine.core.formats.log_record import CALLER, HEADER_BYTES
 from engine.core.formats.records import (
-    ID,
     KIND_BYTE,
     LAST_WORD,
     RECORD_BYTES,
@@ -42,9 +41,8 @@ from engine.core.formats.records import (
 from engine.core.formats.tagged_settings import SettingsPayload, encode_settings_payload
 from engine.core.ledger_state import LedgerState
 from engine.core.outcomes import ResultFlag
-from engine.core.placement import compute_account_slots
 from engine.messages.texts import Texts
-from engine.rpc.faults import IDS_NOT_CLAIMED, CallFailed, Fault, invalid
+from engine.rpc.faults import CallFailed, Fault, invalid
 from engine.service.pipeline.write import (
     SETTINGS_BYTES_TARGET,
     Caller,
@@ -108,30 +106,10 @@ def ends_in_open_chain(packed: bytes | memoryview) -> bool:
     return bool(packed[KIND_BYTE + 1 - RECORD_BYTES] & _LINKED) and packed[KIND_BYTE - RECORD_BYTES] < _FIRST_COMMAND
 
 
-def validate_transfers(write: Transfers, state: LedgerState) -> None:
-    """Raise `CallFailed` if the rows cannot share a record with other writes, or if their ids need another group."""
+def validate_transfers(write: Transfers, _state: LedgerState) -> None:
+    """Raise `CallFailed` if the rows cannot share a record with other writes."""
     if ends_in_open_chain(write.items):  # The record would link the last row to the next caller's first row.
         raise CallFailed(_CHAIN_OPEN)
-    if write.caller.has_unclaimed_ids:
-        require_own_ids(as_words(write.items), state)
-
-
-def require_own_ids(rows: Words, state: LedgerState) -> None:
-    """Raise `CallFailed` unless this group can check the ids of these rows without claims in another group.
-
-    This test reads only the placement. The search for claims follows while the record is applied
-    (`engine.core.cross_group.id_claims`).
-    """
-    if not owns_ids(rows, state):
-        raise CallFailed(IDS_NOT_CLAIMED)
-
-
-def owns_ids(rows: Words, state: LedgerState) -> bool:
-    """Return whether the ids with which some rows start all hash to this group's slots."""
-    if (settings := state.settings) is None:
-        return False
-    slots = compute_account_slots(rows, ID, settings.hash_seed, settings.placement_hash)
-    return 0 not in state.tables.slot_is_ours.take(slots).tobytes()
 
 
 def is_live(write: Transfers, limits: LimitsConfig) -> bool:
@@ -140,14 +118,9 @@ def is_live(write: Transfers, limits: LimitsConfig) -> bool:
     return write.count <= limits.live_batch_transfers_max if priority is None else priority is Priority.LIVE
 
 
-def count_target_rows(limits: LimitsConfig) -> int:
-    """Return the number of transfers at which a record is full while live calls are waiting."""
-    return limits.log_record_bytes_target // RECORD_BYTES or 1
-
-
 def fill_transfers(queue: WriteQueue) -> list[Slice]:
     """Take the transfers of the next record, with live calls ahead of bulk calls."""
-    lanes, live_rows = (queue.urgent, queue.ordinary), count_target_rows(queue.limits)
+    lanes, live_rows = (queue.urgent, queue.ordinary), queue.target_rows
     if queue.urgent and queue.ordinary:
         queue.urgent_streak += 1
         if queue.urgent_streak > LIVE_RECORDS_PER_BULK_RECORD:

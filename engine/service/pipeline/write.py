@@ -26,7 +26,7 @@ from engine.core.cross_group.runs.request import RunRequest
 from engine.core.cross_group.step_record import StepRecord
 from engine.core.formats.log_record import Caller as LoggedCaller
 from engine.core.formats.log_record import RecordKind
-from engine.core.formats.records import KIND_BYTE, Kind, Words
+from engine.core.formats.records import KIND_BYTE, RECORD_BYTES, Kind, Words
 from engine.core.formats.tagged_settings import AccountSettings, encode_tagged_settings
 from engine.core.ledger_state import LedgerState
 from engine.messages.texts import NO_TEXTS, Texts
@@ -332,6 +332,8 @@ class WriteKind:
     """Returns the size of a full record. Behind another record, a record waits until it is half full."""
     validate: Callable[[AnyWrite, LedgerState], None] | None = None
     """Raises `CallFailed` if the group must not admit a write. The ledger rules run later, when a record is applied."""
+    select_new_rows: Callable[[AnyWrite, int], Words] | None = None
+    """Returns the rows that a group would be the first to store. That group must own their ids, or have claims."""
     needs_newest_version: Callable[[AnyWrite], bool] = lambda _: False
     """Returns whether the previous release would reject a write, which must then wait for the upgrade gate."""
     fill: Callable[[WriteQueue], list[Slice]]
@@ -365,6 +367,8 @@ class WriteQueue:
         """`may_block` returns whether a transfer of the next record may have to wait for another group."""
         self.kind, self.limits, self.loop, self.may_block = kind, limits, loop, may_block
         self.bytes_max = kind.bytes_max(limits)
+        self.target_rows = limits.log_record_bytes_target // RECORD_BYTES or 1
+        """The number of transfers at which a record is full while live calls are waiting."""
         self.urgent: Lane = OrderedDict()
         self.ordinary: Lane = OrderedDict()
         self.waiting_bytes = self.records_in_flight = self.items_in_flight = 0

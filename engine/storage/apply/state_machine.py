@@ -75,7 +75,8 @@ class StateMachine:
 
         References to this object and registered callbacks stay valid.
         """
-        self._store, self.ledger_state, self._ids, self._checkpoints, _ = state
+        self.store, self.ledger_state, self._ids, self._checkpoints, _ = state
+        """Other threads may read the journal of `store`, and copy it."""
         self.ledger_state.kernel_lock = threading.Lock()
         self._writer = JournalWriter(state, self._notify_rows)
         self._saver = Saver(state, self._writer)
@@ -84,18 +85,13 @@ class StateMachine:
 
         No new operation may start while it is set.
         """
-        self.loader = BatchLoader(self.ledger_state, self._ids, self._store.journal)
+        self.loader = BatchLoader(self.ledger_state, self._ids, self.store.journal)
         self.ledger_state.restore_locks(self.loader.transaction_states.prepared_state_at)
         self._records = RecordApplier(state, self.loader, self._writer, self._report_retries)
         self.responder = self._records.responder
         self.open_queries = OpenTransactionQueries(
-            self.ledger_state, self.loader.transaction_states, self._store.journal
+            self.ledger_state, self.loader.transaction_states, self.store.journal
         )
-
-    @property
-    def store(self) -> Store:
-        """The underlying store. Other threads may read its journal and copy it."""
-        return self._store
 
     @property
     def head(self) -> JournalHead:
@@ -157,7 +153,7 @@ class StateMachine:
 
         `lineage` lists those groups in order and ends with this group. See `StoreOrigin` for `is_live_copy`.
         """
-        self._store.set_origin(StoreOrigin(lineage, is_live_copy=is_live_copy))
+        self.store.set_origin(StoreOrigin(lineage, is_live_copy=is_live_copy))
         self.ledger_state.assume_group(lineage[0], lineage[1:])
 
     def replay_blocks(
@@ -173,7 +169,7 @@ class StateMachine:
         spans = verify_copied_blocks(blocks, self._writer.head)
         while not should_stop() and (span := next(spans, None)):
             self._failed = True
-            add_copied_payloads(self._store, span)
+            add_copied_payloads(self.store, span)
             replay_span(self.ledger_state, span)
             self._writer.append_replayed(span)
             self._failed = False
@@ -266,7 +262,7 @@ class StateMachine:
         self.end_save(wait=True)
         while self._checkpoints.in_progress or self._saver.has_unsaved_blocks:
             self.save()
-        if self._checkpoints.manifest.log_index != self._writer.head.log_index and not self._store.is_map_nearly_full:
+        if self._checkpoints.manifest.log_index != self._writer.head.log_index and not self.store.is_map_nearly_full:
             self._checkpoints.begin(self.ledger_state)
             self._checkpoints.continue_copy(self.ledger_state, self._writer.head, None)
             while self._checkpoints.in_progress:
@@ -304,11 +300,11 @@ class StateMachine:
         self._failed = True
         self._saver.close()
         self._ids.close()
-        self._store.close()
+        self.store.close()
 
     def space(self, disk_bytes_spare: int) -> StoreSpace:
         """Return the store's free disk space and its use of LMDB's memory map. Any thread may call this."""
-        return self._store.space(disk_bytes_spare)
+        return self.store.space(disk_bytes_spare)
 
     def _report_retries(self, positions: npt.NDArray[np.uint64], log_index: int) -> None:
         for callback in self.on_retries:

@@ -80,8 +80,8 @@ class Misfortunes:
     async def _failpoint(self, _: int) -> None:
         """Arm a random failpoint, which crashes a process that reaches it next or a few passes later."""
         points = [point for point in Failpoint if not point.startswith(("cold", "pack"))]
-        failpoints._ArmedFailpoint.name = self.rng.choice(points)
-        failpoints._ArmedFailpoint.passes = self.rng.choice((0, 0, 1, 3))
+        failpoints.armed = self.rng.choice(points)
+        failpoints.passes_left = self.rng.choice((0, 0, 1, 3))
 
     async def _isolate_leader(self, group: int) -> None:
         world = self.world

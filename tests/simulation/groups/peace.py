@@ -36,7 +36,7 @@ class Peace:
         world = self.world
         world.note("peace")
         world.peace = True
-        failpoints._ArmedFailpoint.name = None
+        failpoints.armed = None
         world.wire.heal()
         self._misfortunes.mend()
         for log in world.logs:

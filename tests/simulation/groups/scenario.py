@@ -196,7 +196,7 @@ def _product(world: World) -> Iterator[None]:
 
 
 def _end(loop: VirtualLoop, world: World) -> None:
-    failpoints._ArmedFailpoint.name = None
+    failpoints.armed = None
     loop.set_exception_handler(lambda *_: None)
     for place in world.places.values():
         place.crash()

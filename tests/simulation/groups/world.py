@@ -120,8 +120,8 @@ class World:
 
     def kill_current(self, _: int, __: int) -> None:
         """Kill the currently running simulated process. This replaces `os.kill` for failpoints."""
-        process, point = CURRENT.get(), failpoints._ArmedFailpoint.name
-        failpoints._ArmedFailpoint.name = None
+        process, point = CURRENT.get(), failpoints.armed
+        failpoints.armed = None
         if process is None or not process.alive:
             return
         self.story.crashes += 1

@@ -1,4 +1,4 @@
-"""Encodes, decodes and checks the compact format for two-phase commit steps that each carry a single transfer.
+"""Encodes and decodes the compact format for two-phase commit steps that each carry a single transfer.
 
 The format (`engine.core.cross_group.step_record`) is run-length encoded. Consecutive steps that share their kind,
 groups and time pattern are stored as one *run*.
@@ -10,13 +10,10 @@ import numpy as np
 import numpy.typing as npt
 from numba import types
 
-from engine.core.bounds import GROUPS_MAX
 from engine.core.compiler.jit import entry, helper
-from engine.core.cross_group.states import Step
-from engine.core.formats.records import FLAGS_SHIFT, ID, LAST_WORD, Words
+from engine.core.formats.records import ID, Words
 from engine.core.formats.words import BYTE_MASK, LOW_16_MASK, LOW_32_MASK, SHIFT_16, SHIFT_32, SHIFT_48
-from engine.core.kernel.arrays import U64_NUMBER, WORDS_TYPE
-from engine.core.kernel.constants import FLAG_LINKED, STEP_ABORT, STEP_ASK, STEP_DECIDE, STEP_RESERVE
+from engine.core.kernel.arrays import WORDS_TYPE
 from engine.core.kernel.u128 import I64, ONE, U64, ZERO
 
 RUN_WORDS: Final = 3
@@ -48,12 +45,10 @@ _ONE_LEG_MASK: Final = np.uint64(0xFF00_FFFF_FFFF_0000)
 
 It is used to check that the step's transaction has exactly one transfer.
 """
-_GROUPS: Final = np.uint64(GROUPS_MAX)
-_LAST_STEP: Final = np.uint64(max(Step))
 
 
 @helper
-def _is_single_transfer_step(steps: Words, rows: Words, step_index: I64) -> bool:
+def is_single_transfer_step(steps: Words, rows: Words, step_index: I64) -> bool:
     """Return whether a two-phase commit step is for a transaction of exactly one transfer.
 
     That transfer must be at the step's own index in `rows`, and have the same id as the transaction.
@@ -102,7 +97,7 @@ def encode_step_runs(steps: Words, rows: Words, sides: npt.NDArray[np.uint16], r
     """
     run_count = np.int64(0)
     for step_index in range(np.int64(len(steps))):
-        if not _is_single_transfer_step(steps, rows, step_index):
+        if not is_single_transfer_step(steps, rows, step_index):
             return np.int64(-1)
         meta_word, time_ns = steps[step_index, _META], steps[step_index, _TIME]
         step, coordinator = (meta_word >> SHIFT_48) & BYTE_MASK, steps[step_index, _ROWS] >> SHIFT_48
@@ -142,37 +137,3 @@ def decode_step_runs(runs: Words, rows: Words, digests: Words, steps: Words, sid
             sides[step_index, 1] = np.uint16((second_word >> SHIFT_16) & LOW_16_MASK)
             step_index += 1
     return bool(step_index == step_count)
-
-
-@helper
-def _is_for_group(steps: Words, sides: npt.NDArray[np.uint16], step_index: I64, step: U64, group: U64) -> bool:
-    """Return whether a two-phase commit step is valid for this group's role as coordinator or participant."""
-    debit, credit = np.uint64(sides[step_index, 0]), np.uint64(sides[step_index, 1])
-    coordinator = steps[step_index, _ROWS] >> SHIFT_48
-    if debit >= _GROUPS or credit >= _GROUPS or coordinator >= _GROUPS:
-        return False
-    if coordinator == group:
-        return bool(step == STEP_DECIDE or step == STEP_ABORT or step == STEP_ASK)
-    return bool(step != STEP_DECIDE and step != STEP_ABORT and (debit == group or credit == group))
-
-
-@entry((_READ_ONLY, _READ_ONLY, _SIDES_READ_ONLY, U64_NUMBER))
-def are_single_transfer_steps(steps: Words, rows: Words, sides: npt.NDArray[np.uint16], group: U64) -> bool:
-    """Return whether all two-phase commit steps, shape (n, 8), have a known type, carry one transfer and are for this
-    group.
-
-    Transfer fields and transaction hashes are not checked, except for the LINKED flag.
-    """
-    for step_index in range(np.int64(len(steps))):
-        meta_word = steps[step_index, _META]
-        step = (meta_word >> SHIFT_48) & BYTE_MASK
-        if step == ZERO or step > _LAST_STEP or not _is_single_transfer_step(steps, rows, step_index):
-            return False
-        if (meta_word & LOW_16_MASK != ZERO) != (step == STEP_ABORT) or not _is_for_group(
-            steps, sides, step_index, step, group
-        ):
-            return False
-        carries_all_legs = step == STEP_RESERVE or step == STEP_DECIDE or step == STEP_ABORT or step == STEP_ASK
-        if carries_all_legs and (rows[step_index, LAST_WORD] >> FLAGS_SHIFT) & FLAG_LINKED != ZERO:
-            return False
-    return True

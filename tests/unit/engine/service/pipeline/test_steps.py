@@ -49,7 +49,8 @@ def chain(number: int, legs: int = 1, amount: int = 5) -> PlannedTransaction:
 
 def steps(kind: Step, *numbers: int, amounts: tuple[int, ...] = (), legs: int = 1) -> StepRecord:
     group = 0 if kind in (Step.RESERVE, Step.COMMIT, Step.RELEASE) else 1
-    return build_steps([StepCommand(kind, group, chain(number, legs), amounts) for number in numbers])
+    commands = [StepCommand(kind, group, chain(number, legs), amounts) for number in numbers]
+    return build_steps(commands, [10 * number for number in numbers])  # Steps with unrelated times are not batched.
 
 
 class Bench(PipelineBench):
@@ -132,9 +133,7 @@ def batched(count: int, first: int = 1) -> StepRecord:
     rows = np.zeros((count, 16), np.uint64)
     rows[:, 0] = np.arange(first, first + count)
     sides = np.full((count, 2), (0, 1), np.uint16)
-    return build_batched_steps(rows, sides, np.zeros((count, 16), np.uint8), Step.RESERVE, time_ns=7)._replace(
-        compact=True
-    )
+    return build_batched_steps(rows, sides, np.zeros((count, 16), np.uint8), Step.RESERVE, time_ns=7)
 
 
 async def test_compactly_encoded_prepare_batches_share_a_log_record_of_twice_the_usual_transfers() -> None:

@@ -58,10 +58,10 @@ def test_state_machine_ignores_a_log_record_that_it_has_already_applied(machine:
 def test_applied_log_records_reach_the_on_disk_store_only_when_it_is_flushed(machine: StateMachine) -> None:
     apply_all(machine, make_records(1, 5))
     assert (machine.applied_index, machine.synced_log_index) == (7, 0)
-    assert machine._store.head().log_index == 0
+    assert machine.store.head().log_index == 0
     machine.save()
     assert machine.synced_log_index == 7
-    assert machine._store.head() == machine.head
+    assert machine.store.head() == machine.head
 
 
 def test_state_hash_differs_for_different_log_records(tmp_path: Path) -> None:
@@ -384,7 +384,7 @@ def test_stored_transfer_ids_are_found_and_unknown_ids_are_not(tmp_path: Path) -
         for record in make_records(6, 60):
             apply_all(machine, [record])
             machine.save()
-        rows = machine._store.journal.rows_at(np.arange(machine.head.next_position, dtype=np.uint64))
+        rows = machine.store.journal.rows_at(np.arange(machine.head.next_position, dtype=np.uint64))
         kinds = as_records(rows)["kind"]
         transfers = np.flatnonzero(~np.isin(kinds, [Kind.EXPIRE, Kind.CREATE_ACCOUNT, Kind.SETTINGS]))
         ids = rows[transfers, 0:2]
