@@ -17,7 +17,7 @@ from operations.options.common import ID, with_server
 from operations.options.texts import build_pairs_option, format_metadata
 from postingengine import AnnotationChange, InvalidItem, annotations
 from postingengine.annotations import VERSION_MAX, decode_annotation_result, encode_annotation_changes
-from postingengine.common.new_ids import new_id_bytes
+from postingengine.common.ids import new_id_bytes
 from postingengine.v1.annotation_pb2 import AnnotationRevision
 from postingengine.v1.posting_service_pb2 import GetChainRequest
 

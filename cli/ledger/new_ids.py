@@ -12,8 +12,7 @@ from typing import Final, TypeAlias
 
 from operations.common.connection import Server
 from postingengine import AsyncClient, leg_id
-from postingengine.common.ids import has_placement_key
-from postingengine.common.new_ids import new_id_bytes, new_id_without_placement
+from postingengine.common.ids import has_placement_key, new_id_bytes, new_id_without_placement
 from postingengine.sending.routes import Routes
 
 ATTEMPTS_MAX: Final = 10_000

@@ -48,8 +48,7 @@ from postingengine import (
     minor_units,
 )
 from postingengine.common.conditions import is_condition
-from postingengine.common.ids import has_placement_key
-from postingengine.common.new_ids import new_id_without_placement
+from postingengine.common.ids import has_placement_key, new_id_without_placement
 from postingengine.common.spelling import ALL
 from postingengine.results import NO_POSITION, REPLAYED, as_reserved, result_of
 

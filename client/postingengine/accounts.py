@@ -9,9 +9,8 @@ from typing import Any, Final, NamedTuple
 
 from postingengine.common.amounts import Amount, LedgerName, whole_units
 from postingengine.common.id_bytes import IdBytes
-from postingengine.common.ids import NO_ID, Id
+from postingengine.common.ids import NO_ID, Id, new_returned_id
 from postingengine.common.metadata import NO_METADATA, Metadata
-from postingengine.common.new_ids import new_returned_id
 from postingengine.common.texts import Reference
 from postingengine.shared import Extended
 from postingengine.v1.outcomes import Outcome

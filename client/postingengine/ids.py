@@ -3,8 +3,10 @@
 import uuid
 
 from postingengine.common.id_bytes import IdBytes  # noqa: F401 (pickles name this module)
-from postingengine.common.ids import NameId  # noqa: F401 (pickles of 0.5.0 name this module)
-from postingengine.common.new_ids import new_id_bytes
+from postingengine.common.ids import (
+    NameId,  # noqa: F401 (pickles of 0.5.0 name this module)
+    new_id_bytes,
+)
 
 
 def new_id() -> uuid.UUID:

@@ -18,9 +18,8 @@ from postingengine.common.amounts import AMOUNT_ALL, Amount, LedgerName
 from postingengine.common.destinations import Destination, fill_in_order, parse_destinations
 from postingengine.common.faults import Fault, InvalidItem, wrong_type
 from postingengine.common.id_bytes import IdBytes
-from postingengine.common.ids import NO_ID, Id, as_id, has_placement_key
+from postingengine.common.ids import NO_ID, Id, as_id, has_placement_key, new_id_bytes, new_id_without_placement
 from postingengine.common.metadata import NO_METADATA
-from postingengine.common.new_ids import new_id_bytes, new_id_without_placement
 from postingengine.common.rows import Flag, Kind
 from postingengine.common.shares import key_legs
 from postingengine.common.sources import legs_from_sources

@@ -11,7 +11,7 @@ import grpc
 
 from postingengine.common import wire
 from postingengine.common.faults import Fault
-from postingengine.common.new_ids import new_id_bytes
+from postingengine.common.ids import new_id_bytes
 from postingengine.events import Event, EventBatch, Place, places_of
 from postingengine.faults import Unavailable
 from postingengine.sending.balancer import Endpoints

@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 
 from operations.common.connection import Server
 from postingengine.common.annotations import CHANGES_MAX
-from postingengine.common.new_ids import new_id_bytes
+from postingengine.common.ids import new_id_bytes
 from postingengine.v1.annotation_pb2 import AnnotateTransfersRequest, AnnotationChange, AnnotationResult
 
 CALLS_IN_FLIGHT: Final = 3

@@ -56,7 +56,8 @@ class ClassifiedBatch(NamedTuple):
 
 def locate_homes(transfers: Words, placement: Placement) -> tuple[Sides, int]:
     """Return the home groups of each transfer's accounts, shape (n, 2), and the batch's traits (`locate_transfers`)."""
-    homes, traits = locate_transfers(transfers, placement.group_of_slot, placement.hash_seed, placement.placement_hash)
+    homes, seed = np.empty((len(transfers), 2), np.uint16), np.uint64(placement.hash_seed)
+    traits = locate_transfers(transfers, placement.group_of_slot, seed, np.uint64(placement.placement_hash), homes)
     for side, word in enumerate((DEBIT, CREDIT)) if placement.pinned_accounts.homes else ():
         placement.pinned_accounts.correct_homes(transfers[:, word : word + 2], homes[:, side])
     return homes, traits

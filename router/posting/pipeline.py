@@ -225,7 +225,9 @@ class Pipeline:
         else:
             metadata, owners = caller_metadata(caller), get_owner_scope(caller, Role.POST, deadline_s)
             rejections = await self._add_denials(batch, rejections, caller, owners)
-        sent, batch = batch, await self._text_keys.choose(batch)
+        sent = batch
+        if batch.texts or self._text_keys.probe:
+            batch = await self._text_keys.choose(batch)
         if len(batch.words) > SMALL_CALL_ROWS_MAX:
             # A bulk call may need thousands of faults, and the usual margin is too short to encode them.
             deadline_s -= min(BULK_MARGIN_FRACTION * max(deadline_s - time.monotonic(), 0.0), BULK_MARGIN_S_MAX)

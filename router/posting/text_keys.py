@@ -35,7 +35,7 @@ class TextKeys:
 
     def __init__(self, directory: ClusterDirectory, lanes: Lanes) -> None:
         self._directory, self._lanes, self._next_probe_s = directory, lanes, 0.0
-        self._probe: asyncio.Task[None] | None = None
+        self.probe: asyncio.Task[None] | None = None
         """The running query of the groups' format levels. Every batch waits for it, so that none overtakes another."""
 
     @property
@@ -47,13 +47,13 @@ class TextKeys:
         """Return a batch with the keys under which its texts must be posted."""
         if batch.texts:
             self._start_probe()
-        if self._probe is not None:
-            await asyncio.shield(self._probe)
+        if self.probe is not None:
+            await asyncio.shield(self.probe)
         return choose_keys(batch) if batch.texts and self.may_be_opaque else batch
 
     def _start_probe(self) -> None:
         """Query the responsive groups that are not known to accept opaque keys, at most once per interval."""
-        if self._probe is not None or (now_s := asyncio.get_running_loop().time()) < self._next_probe_s:
+        if self.probe is not None or (now_s := asyncio.get_running_loop().time()) < self._next_probe_s:
             return
         groups = [
             group
@@ -62,7 +62,7 @@ class TextKeys:
         ]
         if groups:
             self._next_probe_s = now_s + PROBE_INTERVAL_S
-            self._probe = asyncio.create_task(self._query_levels(groups, now_s + PROBE_S_MAX))
+            self.probe = asyncio.create_task(self._query_levels(groups, now_s + PROBE_S_MAX))
 
     async def _query_levels(self, groups: list[int], until_s: float) -> None:
         """Look up any account in each group, because the response to a combined request reports the group's level."""
@@ -73,7 +73,7 @@ class TextKeys:
                 self._lanes[group].put(item)
             await asyncio.wait([item.ended for item in items.values()], timeout=PROBE_S_MAX)
         finally:
-            self._probe = None
+            self.probe = None
 
     async def compare(self, posting: Posting, sent: Batch) -> None:
         """Do steps 3 and 4 of `engine.messages.opaque_keys` for a posting that was made from `sent`."""

@@ -8,9 +8,8 @@ from typing import NamedTuple
 from postingengine.common.amounts import AMOUNT_ALL, Amount, LedgerName
 from postingengine.common.conditions import Condition
 from postingengine.common.destinations import Destination
-from postingengine.common.ids import Id
+from postingengine.common.ids import Id, new_returned_id
 from postingengine.common.metadata import NO_METADATA
-from postingengine.common.new_ids import new_returned_id
 from postingengine.common.rows import Flag
 from postingengine.common.texts import Reference
 from postingengine.common.transfers import Time

@@ -9,9 +9,8 @@ from typing import Final, SupportsIndex, TypeAlias
 
 from postingengine.common.amounts import AMOUNT_ALL, AMOUNT_MAX, Amount, LedgerName
 from postingengine.common.faults import InvalidItem, invalid, wrong_type
-from postingengine.common.ids import NO_ID, Id, as_id
+from postingengine.common.ids import NO_ID, Id, as_id, new_returned_id
 from postingengine.common.metadata import NO_METADATA
-from postingengine.common.new_ids import new_returned_id
 from postingengine.common.rows import RECORD, Flag, Kind
 from postingengine.common.texts import Record, Reference, is_text, with_texts
 

@@ -90,13 +90,18 @@ def find_chain_end(rows: Words, start: int) -> int:
 
 
 @cached_jit((REQUEST_ROWS_TYPE, _SLOT_GROUPS_TYPE, types.uint64, types.uint64, types.uint16[:, ::1]), nogil=True)
-def _locate_transfers(
+def locate_transfers(
     rows: Words,
     group_of_slot: npt.NDArray[np.uint16],
     seed: np.uint64,
     version: np.uint64,
     homes: npt.NDArray[np.uint16],
 ) -> int:
+    """Write the home groups of each transfer's two accounts to `homes`, shape (n, 2), and return the batch's traits.
+
+    The traits are 0 if `rows`, shape (n, 16), holds only *plain posts*: POST transfers that have no flags and name no
+    system-owned account. The other arguments come from the cluster's placement.
+    """
     traits = 0
     for row_index in range(len(rows)):
         last_word = rows[row_index, LAST_WORD]
@@ -144,18 +149,6 @@ def mark_needed_claims(
             needs_claim[leg] = is_needed
         start, count = end, count + (end - start) * is_needed
     return count
-
-
-def locate_transfers(
-    rows: Words, group_of_slot: npt.NDArray[np.uint16], seed: int, placement_hash: int
-) -> tuple[npt.NDArray[np.uint16], int]:
-    """Return the home groups of each transfer's debit and credit account, shape (n, 2), and the batch's traits.
-
-    The traits are 0 if `rows`, shape (n, 16), holds only *plain posts*: POST transfers that have no flags and name no
-    system-owned account. The other arguments come from the cluster's placement.
-    """
-    homes = np.empty((len(rows), 2), np.uint16)
-    return homes, _locate_transfers(rows, group_of_slot, np.uint64(seed), np.uint64(placement_hash), homes)
 
 
 @cached_jit((_SIDES_TYPE,), nogil=True)

@@ -3,6 +3,7 @@
 See `engine.core.cross_group.id_claims`. Use this module only on the apply thread.
 """
 
+from collections.abc import Sequence
 from typing import Final
 
 import numpy as np
@@ -10,7 +11,7 @@ import numpy as np
 from engine.core.apply.batch_io import PreloadedRows
 from engine.core.cross_group.id_claims import DIGEST, build_claims
 from engine.core.cross_group.plan import rows_as_requested
-from engine.core.formats.log_record import UNCLAIMED, LogRecord, list_flagged_ranges
+from engine.core.formats.log_record import LogRecord
 from engine.core.formats.records import AMOUNT, ID, LAST_WORD, LINKED_BIT, Words, as_words, copy_word_pairs
 from engine.core.kernel.arrays import ID_CLAIMED
 from engine.storage.ids.index import IdempotencyIndex
@@ -21,13 +22,11 @@ from engine.storage.journal.step_rows import IS_LATER_STEP, read_row_steps
 NO_INDEXES: Final = np.empty(0, np.int64)
 
 
-def find_claimed_rows(ids: IdempotencyIndex, record: LogRecord) -> Indexes:
-    """Return the indexes of a log record's rows that have the caller flag `UNCLAIMED` and a claimed id.
+def find_claimed_rows(ids: IdempotencyIndex, record: LogRecord, ranges: Sequence[tuple[int, int, int]]) -> Indexes:
+    """Return the indexes of a log record's rows that have a claimed id, within its `UNCLAIMED` ranges.
 
     The result is the same on every replica, because the id index holds each claim's whole id.
     """
-    if not (ranges := list_flagged_ranges(record.preamble, UNCLAIMED)):
-        return NO_INDEXES
     if not len(indexes := ids.find_claims(copy_word_pairs(record.rows, ID))[0]):
         return indexes
     is_unclaimed = np.zeros(len(record.rows), np.bool_)

@@ -48,9 +48,11 @@ from engine.core.formats.log_record import (
     CALL_ORDER_RULES,
     MARK_RULES,
     RUN_RULES,
+    UNCLAIMED,
     LogRecord,
     RecordKind,
     decode_log_record,
+    list_flagged_ranges,
     list_ordered_ranges,
     read_encoded_marks,
     read_parts,
@@ -143,7 +145,8 @@ class RecordStager:
     def stage(self, data: bytes | memoryview) -> StagedRecord:
         """Do steps 1 and 2 for the next record. Raises `LogRecordDamaged` or `StepsDecodeError`."""
         record = decode_log_record(data)
-        claimed_rows = find_claimed_rows(self._index, record) if self._index.has_claims else NO_INDEXES
+        unclaimed_ranges = self._index.has_claims and list_flagged_ranges(record.preamble, UNCLAIMED)
+        claimed_rows = find_claimed_rows(self._index, record, unclaimed_ranges) if unclaimed_ranges else NO_INDEXES
         prevented_rows = self._index.find_prevented(record.rows) if self._index.has_preventions else NO_INDEXES
         staged = StagedRecord(record, claimed_rows, prevented_rows, len(record.rows))
         if record.kind is _EVENTS:

@@ -10,7 +10,7 @@ import pytest
 
 from operations.common.values import parse_id
 from postingengine import IdBytes, as_id, id_of_name, new_id
-from postingengine.common.new_ids import IdSource
+from postingengine.common.ids import IdSource
 
 
 def test_bytes_uuid_and_integer_forms_convert_to_the_same_id() -> None:

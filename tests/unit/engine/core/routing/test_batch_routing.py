@@ -27,7 +27,8 @@ def draw_posts() -> Words:
 def test_fast_group_lookup_for_simple_transfers_matches_the_general_lookup(version: int) -> None:
     rows = draw_posts()
     rows.flags.writeable = False
-    homes, traits = locate_transfers(rows, GROUP_OF_SLOT, SEED, version)
+    homes = np.empty((len(rows), 2), np.uint16)
+    traits = locate_transfers(rows, GROUP_OF_SLOT, SEED, version, homes)
     assert not traits and homes.tolist() == locate_accounts(rows, GROUP_OF_SLOT, SEED, version).tolist()
 
 
@@ -44,7 +45,7 @@ def test_fast_group_lookup_for_simple_transfers_matches_the_general_lookup(versi
 def test_fast_group_lookup_declines_a_batch_that_has_any_non_simple_transfer(word: int, value: int) -> None:
     rows = draw_posts()
     rows[-1, word] = int(value)
-    assert locate_transfers(rows, GROUP_OF_SLOT, SEED, LEGACY_HASH_VERSION)[1]
+    assert locate_transfers(rows, GROUP_OF_SLOT, SEED, LEGACY_HASH_VERSION, np.empty((len(rows), 2), np.uint16))
 
 
 @pytest.mark.parametrize("count", [0, 1, 2, 300])
