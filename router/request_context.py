@@ -13,7 +13,7 @@ from google.protobuf.message_factory import GetMessageClass
 from engine.config import LimitsConfig
 from engine.core.formats.records import ID, Words
 from engine.messages.batch import read_batch
-from engine.pacing.deadlines import time_to_answer_s
+from engine.pacing.waits import time_to_answer_s
 from engine.process.logs import LogRateLimiter
 from engine.rpc.faults import (
     ABORTED,

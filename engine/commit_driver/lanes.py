@@ -29,8 +29,7 @@ from engine.commit_driver.background import BackgroundCommits
 from engine.commit_driver.items import Item, StepItem
 from engine.commit_driver.sender import GroupSender, StepFailpoints, build_bug_fault
 from engine.core.cross_group.rule_cache import RuleCache
-from engine.pacing.deadlines import DeadlineWatch
-from engine.pacing.waits import STALL_ROUNDS, RoundTime
+from engine.pacing.waits import STALL_ROUNDS, DeadlineWatch, RoundTime
 from engine.rpc.faults import (
     CALLER_CANCELLED,
     MONEY_MAY_HAVE_MOVED,

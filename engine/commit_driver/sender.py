@@ -30,8 +30,7 @@ from engine.core.cross_group.states import Step
 from engine.core.formats.texts import encode_texts
 from engine.failpoints import Failpoint
 from engine.messages.texts import GroupTexts, Texts
-from engine.pacing.deadlines import DeadlineWatch
-from engine.pacing.waits import STALL_ROUNDS
+from engine.pacing.waits import STALL_ROUNDS, DeadlineWatch
 from engine.peer.v1.peer_service_pb2 import PartResponse, StepRequest, StepResponse
 from engine.rpc.faults import (
     INTERNAL_ERROR,

@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple, cast
 
 from engine.access.caller_limits import CallerLimits
 from engine.access.callers import check_reader, get_caller_identity
-from engine.pacing.deadlines import time_to_answer_s
+from engine.pacing.waits import time_to_answer_s
 from engine.rpc.faults import CallFailed, Fault, Reason, invalid, overloaded
 from engine.rpc.grpc.server import CallLimiter, Context, RequestObserver, UnaryHandler
 from engine.rpc.read_batches.internal_reads import NestedCall

@@ -9,7 +9,7 @@ import logging
 from collections.abc import Callable, Coroutine
 from typing import Final, Protocol, TypeAlias
 
-from engine.pacing.deadlines import DEADLINE_MARGIN_S_MAX
+from engine.pacing.waits import DEADLINE_MARGIN_S_MAX
 from engine.rpc.faults import INTERNAL_ERROR, MONEY_MAY_HAVE_MOVED, CallFailed, Fault, Logged, deadline_passed
 from engine.rpc.grpc.server import Context
 

@@ -16,7 +16,7 @@ import msgspec
 from msgspec.structs import replace
 
 from engine.core.formats.records import RECORD_BYTES
-from engine.pacing.deadlines import time_to_answer_s
+from engine.pacing.waits import time_to_answer_s
 from engine.rpc.faults import CallFailed, Fault, Reason, fault_to_status, overloaded, unavailable
 from engine.rpc.grpc.server import CallLimiter, Context, RequestObserver
 from engine.rpc.short_calls import TIMEOUT_GRACE_S, ShortCall, ShortHandler, convert_to_fault

@@ -20,8 +20,8 @@ from math import inf
 from typing import Any, Final, NamedTuple, TypeAlias, cast
 
 from engine.host.eager_tasks import EagerTask
-from engine.pacing.deadlines import DeadlineWatch
 from engine.pacing.turns import Turns
+from engine.pacing.waits import DeadlineWatch
 from engine.rpc.faults import (
     CALLER_CANCELLED,
     RESOURCE_EXHAUSTED,

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import Any, Final, TypeAlias, cast
 
-from engine.pacing.deadlines import time_to_answer_s
+from engine.pacing.waits import time_to_answer_s
 from engine.rpc.faults import INTERNAL_ERROR, CallFailed, Fault, Reason, fault_to_status, invalid
 from engine.rpc.grpc.server import CallLimiter, UnaryHandler
 from engine.rpc.short_calls import ShortCall, ShortHandler

@@ -18,7 +18,7 @@ from engine.messages.account_codec import AccountCommands, encode_accounts, enco
 from engine.messages.batch import clamp_attempt, require_count
 from engine.messages.near_ids import make_ids
 from engine.messages.responses import BatchResponse, account_results, empty_results, log_indexes
-from engine.pacing.deadlines import time_to_answer_s
+from engine.pacing.waits import time_to_answer_s
 from engine.peer.v1.peer_service_pb2 import SumAccountsRequest, SumAccountsResponse
 from engine.reading.totals import TotalsHandler
 from engine.reading.transfer_balances import add_visible_balances

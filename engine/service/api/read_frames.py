@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from functools import partial
 from typing import cast
 
-from engine.pacing.deadlines import time_to_answer_s
+from engine.pacing.waits import time_to_answer_s
 from engine.rpc.faults import CallFailed, Reason, invalid
 from engine.rpc.grpc.server import CallLimiter, Context
 from engine.rpc.read_batches.queue import Read, ReadQueue, ReadResult

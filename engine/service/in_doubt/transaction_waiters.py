@@ -15,8 +15,7 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.host.eager_tasks import enter_task
-from engine.pacing.deadlines import time_to_answer_s
-from engine.pacing.waits import RoundTime
+from engine.pacing.waits import RoundTime, time_to_answer_s
 from engine.rpc.faults import CallFailed, deadline_passed
 from engine.rpc.groups.outages import OutageDetector
 from engine.service.applying.applier import Applier

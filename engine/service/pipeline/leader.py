@@ -56,8 +56,8 @@ from engine.core.formats.records import Words, as_words
 from engine.core.formats.texts import is_opaque_key
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.messages.texts import NO_TEXTS, Texts
-from engine.pacing.deadlines import DeadlineWatch
 from engine.pacing.turns import RecordPacer, RoundTurns, Turns
+from engine.pacing.waits import DeadlineWatch
 from engine.replication.interface import IMMEDIATE_RECORD_BYTES_MAX, NotProposed, ReplicatedLog, Role
 from engine.rpc.faults import (
     CALLER_CANCELLED,

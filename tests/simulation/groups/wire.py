@@ -9,7 +9,7 @@ from unittest import mock
 
 import grpc
 
-from engine.pacing.deadlines import time_to_answer_s
+from engine.pacing.waits import time_to_answer_s
 from engine.rpc.faults import CallFailed, Fault
 from engine.rpc.groups.group_client import GroupClient
 from engine.rpc.grpc.server import CallLimiter, wrap_unary_handler

@@ -12,7 +12,7 @@ from unittest.mock import AsyncMock, MagicMock
 import grpc
 import pytest
 
-from engine.pacing.deadlines import time_to_answer_s
+from engine.pacing.waits import time_to_answer_s
 from engine.rpc import faults
 from engine.rpc.faults import Fault, Reason
 from postingengine import (

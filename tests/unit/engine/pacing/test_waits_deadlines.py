@@ -3,7 +3,7 @@
 import asyncio
 from typing import Any, NamedTuple
 
-from engine.pacing.deadlines import DeadlineWatch
+from engine.pacing.waits import DeadlineWatch
 from tests.simulation.virtual_loop import VirtualLoop
 
 
