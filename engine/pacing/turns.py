@@ -374,15 +374,15 @@ class RoundTurns:
         awaited.pop(sender, None)
         if self._is_due:
             return
-        is_alone = not awaited and self._handle is None
+        if not awaited and self._handle is None:
+            self._start_turn()
+            return
         active_from_s = now_s - ACTIVE_TURNS * max(turn_s := self._turn_time.usual_s, WAIT_S_MIN)
         for name in [name for name, sent_s in awaited.items() if sent_s < active_from_s]:
             del awaited[name]
         wait_s = min(WAIT_TURNS * turn_s, ROUND_WAIT_S_MAX)
         is_full = self._waiting_bytes >= FULL_BYTES
-        if is_alone:
-            self._start_turn()
-        elif not awaited or is_full or wait_s < WAIT_S_MIN or self._turns.are_commits_slow():
+        if not awaited or is_full or wait_s < WAIT_S_MIN or self._turns.are_commits_slow():
             if self._handle is not None:
                 self._handle.cancel()
             # The requests that have already reached their sockets join before the next iteration.

@@ -464,7 +464,12 @@ class SegmentedLog:
         self.durable_index = self.index.last_index
         """The highest index that is certainly on disk. It decreases if the log is truncated below it."""
         self._last_mark_position = 0
-        self._spare_wanted, self._spare_failed = False, False
+        self._spare_wanted = False
+        self.disk_full = False
+        """Whether the disk had no space to preallocate the next segment file.
+
+        Refuse new work in that case, because only the rest of the current segment can still be written.
+        """
         self._blocking, self._closed = False, False
         self.failure: EngineStopped | None = None
         self.on_durable: Callable[[], None] = lambda: None
@@ -525,14 +530,6 @@ class SegmentedLog:
     def cached_bytes(self) -> int:
         """The total size of the entries cached in memory."""
         return self._cache.bytes
-
-    @property
-    def disk_full(self) -> bool:
-        """Whether the disk had no space to preallocate the next segment file.
-
-        Refuse new work in that case, because only the rest of the current segment can still be written.
-        """
-        return self._spare_failed
 
     def term_at(self, index: int) -> int:
         """Return the Raft term at a log index, which may be a retained entry or the one just before the oldest.
@@ -701,7 +698,7 @@ class SegmentedLog:
             self._write(RecordKind.MARK, 0, 0)
             self._last_mark_position = self._tail.position
             self.start_sync()
-        if self._spare_failed:
+        if self.disk_full:
             self._request_spare()
 
     def close(self) -> None:
@@ -786,7 +783,7 @@ class SegmentedLog:
         self._cache.evict(self.durable_index)
         self._recycle_segments(batch.recycle_below)
         self.start_sync()
-        if not self._spare_failed:
+        if not self.disk_full:
             self._request_spare()
         if self._blocking:
             self._worker.call_soon(self.on_durable)
@@ -814,7 +811,7 @@ class SegmentedLog:
 
     def _on_spare_done(self, failure: EngineStopped | None) -> None:
         self._spare_wanted = False
-        self._spare_failed = failure is not None
+        self.disk_full = failure is not None
         if failure is not None and failure.code is not ExitCode.DISK_FULL:
             self._fail(failure)
 

@@ -124,11 +124,8 @@ class StagedRecord(msgspec.Struct, gc=False):
     """The lookup of all rows, if it has added their ids to the Bloom filter."""
     is_loaded: bool = False
     """Whether the kernel has the stored rows."""
-
-    @property
-    def is_quick(self) -> bool:
-        """Whether the record holds only texts, or has its stored rows from memory."""
-        return self.hashed_ids is not None or self.record.kind is RecordKind.TEXTS
+    is_quick: bool = False
+    """Whether the record holds only texts, or has its stored rows from memory."""
 
 
 class RecordStager:
@@ -153,13 +150,13 @@ class RecordStager:
             self._allocate_buffer(staged)
             staged.hashed_ids = self._stage_transfers(staged, record.rows, self._is_small(staged) and not record.extra)
         elif record.kind is not _STEPS:
-            staged.is_loaded = True
+            staged.is_loaded, staged.is_quick = True, record.kind is RecordKind.TEXTS
             return staged
         elif is_run_payload(record.extra):
             staged.hashed_ids = self._stage_runs(staged)
         else:
             staged.hashed_ids = self._stage_steps(staged)
-        staged.is_loaded = staged.hashed_ids is not None
+        staged.is_loaded = staged.is_quick = staged.hashed_ids is not None
         return staged
 
     def load(self, staged: StagedRecord, *, is_committed: bool) -> None:
