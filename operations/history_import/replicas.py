@@ -16,6 +16,7 @@ from engine.exit_codes import ExitCode, require
 from engine.progress import Advance
 from engine.storage.environment import DATA_FILE
 from engine.storage.erasure.key_file import KeyFile
+from engine.storage.erasure.text_use_spool import TextUseSpool
 from engine.storage.files import sync_descriptor, sync_folder
 from engine.storage.folder import DataFolder
 from engine.storage.journal.block_span import join_blocks
@@ -30,7 +31,6 @@ from operations.history_import.check import BatchSummary
 from operations.history_import.row_texts import BatchTexts
 from operations.history_import.sealing import BatchSealer
 from operations.history_import.spool import BatchFiles, read_sections
-from operations.history_import.text_users import TextUseSpool
 
 INDEX_POLL_S: Final = 1.0
 SPANS_PER_TRANSACTION: Final = 16
@@ -76,7 +76,7 @@ class GroupWriter:
             uses = TextUseSpool(uses_file)
             for rows in map(as_words, read_sections(self._batch.rows)):
                 uses.add(journal.select_stored_rows(sealer.replace_keys(rows)))  # An account has a copy of its own.
-            store.texts.read_all_uses = uses.read
+            store.texts.imported_uses = uses
             blocks, stored = self._encode_blocks(journal, sealer, advance), store.head()
             for _ in islice(blocks, max(0, stored.log_index - self._start.log_index)):
                 pass  # An interrupted run has stored this block.

@@ -24,13 +24,15 @@ from engine.core.settings_change import (
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.progress import Advance
 from engine.storage.apply.state_machine import StateMachine
+from engine.storage.archive.imported_batches import split_at_imported_batches
 from engine.storage.archive.keys import copy_keys
 from engine.storage.archive.manifest import ArchivedGroup
 from engine.storage.archive.paths import ArchivePath
 from engine.storage.archive.reader import read_spans, read_spans_after, stop_at_index
 from engine.storage.archive.tail import TailRecord
 from engine.storage.cold.cold_storage import ColdStorageFailed
-from engine.storage.environment import DATA_FILE
+from engine.storage.environment import DATA_FILE, translate_storage_errors
+from engine.storage.erasure.text_use_spool import TextUseSpool
 from engine.storage.files import sync_folder
 from engine.storage.folder import STORE_FOLDER, DataFolder, open_existing
 from engine.storage.journal.block_span import BlockSpan, scan_blocks
@@ -40,6 +42,12 @@ from engine.storage.store import Store
 
 TRANSACTION_BYTES: Final = 64 << 20
 """Bytes of journal blocks that a restore writes to the store in one LMDB transaction."""
+IMPORTED_TRANSACTION_BYTES_MIN: Final = 4 << 20
+IMPORTED_TRANSACTIONS: Final = 128
+"""An imported batch has sorted texts, so small transactions write no page twice, and fit the processor's cache better.
+
+Their number is limited, because each searches the uses of the whole batch.
+"""
 REBUILD_PORTION_BYTES: Final = 2 << 30
 """A rebuild writes a checkpoint after this many bytes of blocks, which bounds the memory that recovery needs."""
 
@@ -76,7 +84,8 @@ def rebuild_store(
         advance((work + rows) // 2 - work // 2)
         work += rows
 
-    while _write_portion(folder, spans, limits, count_work):
+    transactions = _plan_transactions(spans, folder.store, count_work)
+    while _write_portion(folder, transactions, limits):
         _open_machine(folder, group, limits, count_work).close()
     machine = _open_machine(folder, group, limits, count_work)
     settings = machine.ledger_state.settings
@@ -84,22 +93,41 @@ def rebuild_store(
     return _require_settings(settings, group)
 
 
-def _write_portion(folder: DataFolder, spans: Iterator[BlockSpan], limits: StoreLimits, advance: Advance) -> bool:
+class _Transaction(NamedTuple):
+    """The blocks that a rebuild writes together."""
+
+    spans: list[BlockSpan]
+    size_bytes: int
+    imported_uses: TextUseSpool | None
+
+
+def _plan_transactions(spans: Iterator[BlockSpan], store_folder: Path, advance: Advance) -> Iterator[_Transaction]:
+    """Divide blocks into transactions. Each is valid until the next is requested."""
+    with translate_storage_errors(store_folder):
+        for part_spans, imported_uses, part_bytes in split_at_imported_batches(spans, store_folder):
+            batch, batch_bytes, bytes_max = list[BlockSpan](), 0, TRANSACTION_BYTES
+            if imported_uses is not None:
+                bytes_max = min(bytes_max, max(IMPORTED_TRANSACTION_BYTES_MIN, part_bytes // IMPORTED_TRANSACTIONS))
+            for span in part_spans:
+                batch.append(span)
+                batch_bytes += len(span.data)
+                advance(span.end_position - span.first_position)
+                if batch_bytes >= bytes_max:
+                    yield _Transaction(batch, batch_bytes, imported_uses)
+                    batch_bytes = 0
+                    batch.clear()
+            yield _Transaction(batch, batch_bytes, imported_uses)
+
+
+def _write_portion(folder: DataFolder, transactions: Iterator[_Transaction], limits: StoreLimits) -> bool:
     """Write up to `REBUILD_PORTION_BYTES` of blocks to the store, and return whether more may follow."""
     with _open_store(folder, limits) as store:
-        batch: list[BlockSpan] = []
-        written_bytes = batch_bytes = 0
-        for span in spans:
-            batch.append(span)
-            batch_bytes += len(span.data)
-            advance(span.end_position - span.first_position)
-            if batch_bytes >= TRANSACTION_BYTES:
-                store.append_spans(batch)
-                written_bytes, batch_bytes = written_bytes + batch_bytes, 0
-                batch.clear()
-            if written_bytes >= REBUILD_PORTION_BYTES:
+        written_bytes = 0
+        for transaction in transactions:
+            store.texts.imported_uses = transaction.imported_uses
+            store.append_spans(transaction.spans)
+            if (written_bytes := written_bytes + transaction.size_bytes) >= REBUILD_PORTION_BYTES:
                 return True
-        store.append_spans(batch)
         return False
 
 

@@ -7,8 +7,9 @@ Any thread may read.
 An opaque key keeps its first text, because a later request with the same row may have another text.
 """
 
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from itertools import chain
+from operator import itemgetter
 from pathlib import Path
 from typing import Final
 
@@ -36,6 +37,7 @@ from engine.storage.environment import RecordPayloadStore
 from engine.storage.erasure.key_file import KeyFile
 from engine.storage.erasure.pair_directory import PairDirectory
 from engine.storage.erasure.sealing import SEALED_KIND, open_texts
+from engine.storage.erasure.text_use_spool import TextUseSpool
 from engine.storage.erasure.text_uses import TextUses, list_uses
 from engine.storage.erasure.transfer_sealing import (
     ERASED_TEXT,
@@ -64,8 +66,8 @@ class StoredTexts(RecordPayloadStore[bytes]):
         self.keys, self.uses = keys, TextUses(environment, folder, DATABASE, keys, self.annotations.list_redacted_ids)
         self._unsaved_copies, self._saving_copies = list[tuple[bytes, bytes]](), list[tuple[bytes, bytes]]()
         """The keys and values of the sealed texts of transfers, of which several may have one key."""
-        self.read_all_uses: Callable[[Collection[bytes]], Words] | None = None
-        """During an import: returns the uses of some texts by all of its rows, which replace those of a save's rows."""
+        self.imported_uses: TextUseSpool | None = None
+        """While an imported batch is saved: the uses by all of its rows, which replace those of a save's rows."""
         self._directory = PairDirectory(keys, self.scan_saved, self.list_unsaved, decrypt_pairs)
         self.has_opaque_keys = False
         """Whether a text with an opaque key was applied since the store was opened."""
@@ -108,10 +110,10 @@ class StoredTexts(RecordPayloadStore[bytes]):
         """
         self._directory.absorb()
         if blocks and (self._saving_copies or self.uses.is_in_use):
-            if self.read_all_uses is None:
+            if self.imported_uses is None:
                 uses = list_uses(span.rows for span in spans)
             else:
-                uses = self.read_all_uses(self._saving)
+                uses = self.imported_uses.read(map(itemgetter(0), self._saving_copies))
             last = peek_header(blocks[-1].data)
             self.uses.save(transaction, self._saving, self._saving_copies, uses, (last.log_index, last.timestamp_ns))
             if targets := self.annotations.list_saving_redactions():

@@ -5,7 +5,7 @@ import itertools
 import random
 import re
 import shutil
-from contextlib import suppress
+from contextlib import closing, suppress
 from datetime import UTC, datetime
 from decimal import Decimal
 from functools import partial
@@ -19,12 +19,18 @@ import pyarrow.parquet as pq
 import pytest
 
 from engine.config import load_config
-from engine.core.formats.records import CREDITS_POSTED, Kind, as_records
+from engine.core.formats.log_record import Caller, RecordKind, encode_log_record
+from engine.core.formats.records import CREDITS_POSTED, ID, RECORD_BYTES, TIMESTAMP, Kind, as_records
+from engine.core.formats.texts import encode_texts
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.apply.block_replay import replay_span
+from engine.storage.archive import rebuild
 from engine.storage.erasure import text_uses
+from engine.storage.folder import open_existing
+from engine.storage.journal.block_span import join_blocks
 from engine.storage.journal.imported_blocks import ImportedJournal
 from engine.storage.journal.texts import StoredTexts
+from engine.storage.recovery import open_state_machine
 from engine.storage.store import Store
 from engine.storage.verify.verify import verify
 from operations.history_import import check, importer, replicas
@@ -374,23 +380,69 @@ def test_texts_for_the_index_equal_the_stored_texts_without_a_lookup(tmp_path: P
             assert list(map(batch_texts.open_row_values, parts)) == expected
 
 
-def test_an_import_records_the_users_of_each_text_that_a_replay_of_its_journal_records(tmp_path, monkeypatch) -> None:
+def import_described_payments(folder: Path, monkeypatch) -> None:
+    """Import two batches into two groups. Some descriptions have several users, and occur in both batches."""
     monkeypatch.setattr(check, "CHUNK_ROWS", 7)
     monkeypatch.setattr(check, "LOG_RECORD_BYTES_TARGET", 1)
     monkeypatch.setattr(replicas, "SPANS_PER_TRANSACTION", 1)
     header = HEADER.replace("\n", ",description\n")
     lines = [f"t{n},1994-02-{1 + n // 3:02},bank,customer:{n % 8},1.00,d{n % 45}\n" for n in range(60)]
     for part in (lines[:40], lines[40:]):
-        import_books(tmp_path / "data", 2, accounts=ACCOUNTS, transfers=header + "".join(part))
+        import_books(folder, 2, accounts=ACCOUNTS, transfers=header + "".join(part))
+
+
+def check_text_users(store: Store) -> None:
+    """Check that a store lists exactly the users that the rows of its journal name."""
+    rows = store.journal.rows_at(np.arange(1, store.head().next_position, dtype=np.uint64))
+    expected = {(use[:2].tobytes(), use[2].tobytes()) for use in text_uses.list_uses([rows])}
+    recorded = set()
+    with store.environment.begin() as transaction:
+        for key in {key for key, _ in expected}:
+            for use in store.texts.uses._scan_uses(transaction, key):
+                start = text_uses._USE_HEADER.size + text_uses._USE_HEADER.unpack_from(use)[1]
+                recorded |= {(key, use[offset : offset + 8]) for offset in range(start, len(use), 8)}
+    assert recorded == expected
+    assert len(expected) > len({key for key, _ in expected}) > 5
+
+
+def test_an_import_records_the_users_of_each_text_that_a_replay_of_its_journal_records(tmp_path, monkeypatch) -> None:
+    import_described_payments(tmp_path / "data", monkeypatch)
     for group in (0, 1):
         with Store(tmp_path / f"data/group-{group}/a/store", readonly=True) as store:
-            rows = store.journal.rows_at(np.arange(1, store.head().next_position, dtype=np.uint64))
-            expected = {(use[:2].tobytes(), use[2].tobytes()) for use in text_uses.list_uses([rows])}
-            recorded = set()
-            with store.environment.begin() as transaction:
-                for key in {key for key, _ in expected}:
-                    for use in store.texts.uses._scan_uses(transaction, key):
-                        start = text_uses._USE_HEADER.size + text_uses._USE_HEADER.unpack_from(use)[1]
-                        recorded |= {(key, use[offset : offset + 8]) for offset in range(start, len(use), 8)}
-        assert recorded == expected
-        assert len(expected) > len({key for key, _ in expected}) > 5
+            check_text_users(store)
+
+
+@pytest.mark.parametrize("span_bytes", [1, 2000, 1 << 20])
+def test_restore_stores_imported_texts_with_their_users_and_adds_later_users(tmp_path, monkeypatch, span_bytes) -> None:
+    import_described_payments(tmp_path / "data", monkeypatch)
+    monkeypatch.setattr(rebuild, "TRANSACTION_BYTES", 1)
+    monkeypatch.setattr(rebuild, "REBUILD_PORTION_BYTES", 10_000)
+    with open_existing(tmp_path / "data/group-0/a") as folder, closing(open_state_machine(folder, 0)[0]) as machine:
+        # Unlike an imported row, a live transfer may use a text that was stored before the latest block of texts.
+        rows = machine.store.journal.rows_at(np.arange(1, machine.head.next_position, dtype=np.uint64))
+        later_row = rows[-1:].copy()
+        later_row[:, ID] += np.uint64(1)
+        later_row[:, TIMESTAMP], as_records(later_row)["outcome"] = 0, 0
+        for kind, request, extra in (
+            (RecordKind.TEXTS, b"", encode_texts([(bytes(6) + b"\x80\0\x80" + bytes(7), b"\1x")])),
+            (RecordKind.EVENTS, later_row.tobytes(), b""),
+        ):
+            time_ns = machine.ledger_state.last_timestamp_ns + 1
+            callers = [Caller(0, len(request) // RECORD_BYTES, "import", time_ns)]
+            record = encode_log_record(kind, request, timestamp_ns=time_ns, callers=callers, extra=extra)
+            machine.apply(machine.applied_index + 1, 2, record)
+    with Store(tmp_path / "data/group-0/a/store", readonly=True) as store:
+        blocks = [bytes(data) for _, data in store.journal.raw_blocks_after(0, 0)]
+        assert store.head().next_position == len(rows) + 2
+        entries = read_text_keys(store)
+    (tmp_path / "restored").mkdir()
+    with open_existing(tmp_path / "restored") as folder:
+        rebuild.rebuild_store(folder, 0, join_blocks(blocks, span_bytes))
+    with Store(tmp_path / "restored/store", readonly=True) as store:
+        check_text_users(store)
+        assert read_text_keys(store) == entries
+
+
+def read_text_keys(store: Store) -> list[bytes]:
+    """Return the keys of the database of texts, without the log indexes of their uses."""
+    return [key[:17] for key, _ in store.texts.scan_saved(b"", 1000)]

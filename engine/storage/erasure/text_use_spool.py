@@ -5,7 +5,7 @@ touch another page of the store for almost every row, so the time and the space 
 """
 
 import os
-from collections.abc import Collection
+from collections.abc import Iterable
 from typing import IO, Final
 
 import numpy as np
@@ -34,12 +34,12 @@ class TextUseSpool:
         self._file.write(uses[order].tobytes())
         self._file.flush()
 
-    def read(self, keys: Collection[bytes]) -> Words:
-        """Return the uses of the texts with these keys. This is fast only if the keys are close to each other."""
-        if not keys:
+    def read(self, keys: Iterable[bytes]) -> Words:
+        """Return the uses whose keys start like these keys. This is fast only if the keys are close to each other."""
+        key_words = np.frombuffer(b"".join(keys), np.uint64).reshape(-1, 2)
+        if not len(prefixes := key_words.view(np.uint8)[:, 0]):
             return list_uses([])
-        first, end = min(keys)[0], max(keys)[0] + 1
+        first, end = int(prefixes.min()), int(prefixes.max()) + 1
         parts = (os.pread(self._file.fileno(), part[end] - part[first], part[first]) for part in self._offsets)
         uses = np.frombuffer(b"".join(parts), np.uint64).reshape(-1, USE_WORDS)
-        is_wanted = np.fromiter(map(keys.__contains__, uses[:, :2].view("V16").ravel().tolist()), np.bool_, len(uses))
-        return uses[is_wanted]
+        return uses[np.isin(uses[:, 0], key_words[:, 0])]
