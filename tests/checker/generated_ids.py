@@ -32,7 +32,7 @@ NAME_BYTES_MAX: Final = 16
 SALTS: Final = 1 << 12
 PLANTED_FAULTS: Final = {
     "transfer-ignores-claims": {
-        "engine.storage.apply.claimed_ids.list_flagged_ranges": lambda *_: [],
+        "engine.storage.apply.record_stager.list_flagged_ranges": lambda *_: [],
     },
     "claim-ignores-stored-transfers": {
         "engine.storage.apply.record_applier.ClaimResults": lambda conflicts, stored_indexes, is_first: ClaimResults(
