@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from decimal import Decimal
-from typing import Final
+from typing import Final, cast
 from uuid import UUID
 
 from postingengine.v1.payment_pb2 import GetPaymentRequest, Payment, PaymentResult, PostPaymentsRequest
@@ -15,6 +15,7 @@ from tests.support.processes.mixed_caller import HOLD_S_MAX, Ask, MixedCaller, T
 
 READS_MAX: Final = 30
 PREPARED_PAYMENTS: Final = 30
+LONG_RESERVATION_S: Final = 3600
 
 
 @dataclass
@@ -44,9 +45,32 @@ class PaymentCaller(MixedCaller):
         self.books.unknown += [self._new_ask() for _ in range(PREPARED_PAYMENTS)]
         await self.settle()
 
-    async def check_payments(self) -> list[str]:
-        """Compare the state of the latest payments in the idle cluster with the results of their requests."""
-        asks = [ask for ask in self.books.told if isinstance(ask, PaymentAsk) and ask.posted]
+    async def reserve(self, count: int) -> list[PaymentAsk]:
+        """Make reservations that outlast a test, and return those that took effect. Call it before other payments."""
+        asks = [cast(PaymentAsk, self._new_ask()) for _ in range(count)]
+        for ask in asks:
+            ask.payment.pay.reserve, ask.payment.pay.expires_after_s = True, LONG_RESERVATION_S
+        await self._send_without_random_changes(asks)
+        return [ask for ask in asks if ask.took_effect]
+
+    async def change(self, originals: Sequence[PaymentAsk], action: str, amount: str, **fields: object) -> None:
+        """Commit or refund an amount of each payment. Every change must take effect."""
+        asks = list[PaymentAsk]()
+        for original in originals:
+            payment = Payment(ledger="EUR", amount=amount, **{action: {"payment": original.payment.id, **fields}})
+            payment.id = str(UUID(bytes=self.random.randbytes(16)))
+            asks.append(PaymentAsk([], payment=payment, original=original))
+        await self._send_without_random_changes(asks)
+        assert [ask.outcomes for ask in asks] == [(POSTED,)] * len(asks)
+
+    async def _send_without_random_changes(self, asks: Sequence[PaymentAsk]) -> None:
+        self.books.unknown += asks
+        await self.settle()
+        self._idle.clear()
+
+    async def check_payments(self, asks: Sequence[PaymentAsk] = ()) -> list[str]:
+        """Compare the state of these or the latest payments in the idle cluster with the results of their requests."""
+        asks = asks or [ask for ask in self.books.told if isinstance(ask, PaymentAsk) and ask.posted]
         wrong = list(self.books.differences)
         async with asyncio.timeout(HEAL_S_MAX), self._channel() as channel:
             stub = PostingServiceStub(channel)

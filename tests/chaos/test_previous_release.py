@@ -14,6 +14,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime
+from decimal import Decimal
 from pathlib import Path
 from typing import Final
 
@@ -49,6 +50,7 @@ from postingengine.v1.admin_service_pb2 import ListOpenRequest, OpenChain
 from postingengine.v1.admin_service_pb2_grpc import AdminServiceStub
 from postingengine.v1.posting_service_pb2_grpc import PostingServiceStub
 from tests.chaos.mixed_cluster import MixedCluster
+from tests.chaos.payment_caller import PaymentCaller
 from tests.chaos.runs import BATCH_TRANSFERS, BatchCaller, PurchaseCaller, count_run_transfers, read_run_records
 from tests.chaos.waits import at_rest, until_fallen
 from tests.release import ninth, seventh
@@ -323,6 +325,54 @@ async def test_upgrade_rollback_and_finalized_second_upgrade_under_load_lose_no_
     for name in cluster.nodes:  # The archive's outcomes are verified above.
         result = run("verify", "--no-outcomes", str(cluster.data_folder(name)), timeout_s=VERIFY_S_MAX)
         assert result.returncode == 0, result.stderr
+
+
+class PacedPaymentCaller(PaymentCaller):
+    """A caller that pauses before each call of its load."""
+
+    async def _post(self, stub, asks, call_s=CALL_S) -> bool:
+        if call_s == CALL_S:
+            await asyncio.sleep(CALL_PAUSE_S / 4)
+        return await super()._post(stub, asks, call_s)
+
+
+async def test_payments_that_are_open_during_an_upgrade_under_load_are_committed_and_refunded_afterwards(
+    open_old_cluster: OpenCluster, tmp_path: Path
+) -> None:
+    cluster = open_old_cluster(init_uneven_old(tmp_path / "cluster"))
+    caller = PacedPaymentCaller([cluster.address_of(name) for name in cluster.routers], seed=1)
+    await caller.open_accounts()
+    reservations = await caller.reserve(12)
+    assert len(reservations) >= 9
+    await caller.change(reservations[::2], "commit", "0.07", keep_rest=True)
+    await caller.change(reservations[::4], "refund", "0.02")
+
+    # The first command runs on the main thread, because the fork server ends with the thread that started it.
+    assert run("upgrade", "--check", "--folder", str(cluster.folder), timeout_s=HEAL_S_MAX).returncode == 0
+    stopped, earlier_count = asyncio.Event(), len(caller.books.told)
+    payments = asyncio.create_task(caller.ask_until(stopped, tasks=2, batch=2))
+    try:
+        await upgrade_reversibly(cluster)
+        assert "The upgrade is final" in await run_new(cluster, "upgrade", "--finalize")
+        final_count = len(caller.books.told)
+        await wait_until(lambda: len(caller.books.told) >= final_count + 20)
+    finally:
+        stopped.set()
+        await payments
+    assert final_count >= earlier_count + 20
+    await caller.settle()
+    assert read_newest_record_version(cluster) == NEWEST_VERSION
+
+    await caller.change(reservations, "commit", "0.05", keep_rest=True)
+    await caller.change(reservations, "refund", "0.03")
+    await caller.change(reservations, "commit", "all")
+    await caller.change(reservations[::3], "refund", "all")
+    assert [ask.posted for ask in reservations] == [int(Decimal(ask.payment.amount) * 100) for ask in reservations]
+    assert all(ask.refunded == ask.posted for ask in reservations[::3])
+    await at_rest(caller)
+    assert await caller.check_payments(reservations) + await caller.check_payments() == []
+    assert await caller.check_answers(caller.books.told) == []
+    assert await caller.check_balances() + await caller.check_audits(GROUPS) == [], cluster.outputs()
 
 
 async def run_chaos_during_upgrade(cluster: MixedCluster, path: Path, planted: str = "") -> CheckResult:
