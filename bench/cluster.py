@@ -2,7 +2,6 @@
 
 import os
 import signal
-import statistics
 import subprocess
 import sys
 import tempfile
@@ -57,16 +56,6 @@ def measure_command(*words: str) -> CommandCost:
     if process.returncode:
         raise RuntimeError(f"`posting-engine {' '.join(words)}` ended with exit code {process.returncode}")
     return CommandCost(time.monotonic() - began_s, sum(os.times()[2:4]) - began_cpu_s, peak_mb)
-
-
-def measure_median_s(work: Callable[[], object], runs: int) -> float:
-    """Return the median duration of consecutive calls of `work`."""
-    durations_s = []
-    for _ in range(runs):
-        began_s = time.perf_counter()
-        work()
-        durations_s.append(time.perf_counter() - began_s)
-    return statistics.median(durations_s)
 
 
 def wait_for_replicas(cluster: BenchCluster, *, needs_views: bool = True) -> float:
