@@ -18,6 +18,7 @@ from bench.harness.local_cluster import BenchCluster, parse_ready_file
 from bench.harness.usage import read_peak_mb
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.sockets import open_blocking_channel
+from operations.common.child_process import stop_process
 from operations.common.connection import format_fault, status_of
 from operations.local_cluster.up_process import STOP_S_MAX, UpProcess
 from postingengine import Fault
@@ -117,13 +118,8 @@ def working_folder(kept_folder: Path | None = None) -> Iterator[Path]:
 
 def stop(process: subprocess.Popen[bytes], by: signal.Signals = signal.SIGTERM) -> None:
     """Stop a server with the given signal. If it is still running after `STOP_S_MAX`, kill it and raise."""
-    process.send_signal(by)
-    try:
-        process.wait(STOP_S_MAX)
-    except subprocess.TimeoutExpired:
-        process.kill()
-        process.wait()
-        raise
+    if not stop_process(process, STOP_S_MAX, by):
+        raise subprocess.TimeoutExpired(process.args, STOP_S_MAX)
 
 
 # A benchmark that is interrupted or fails prints one sentence and removes its servers and folders.

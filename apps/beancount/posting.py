@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 from apps.beancount.connection import RETRY_TIMEOUT_S, build_import_error
 from apps.beancount.plan import PlannedTransfer
 from engine.exit_codes import EngineStopped
+from operations.common.rate_limiter import RateLimiter
 from operations.common.values import id_text
 from postingengine import Fault, Flag, Kind, Result
 from postingengine.common.ids import NO_ID
@@ -111,7 +112,7 @@ class ChainPoster:
         self._ledgers = ledgers
         self._pace = pace
         self._progress = progress
-        self._next_start_s = 0.0
+        self._rate_limiter = RateLimiter(pace.transfers_per_s)
 
     async def post(self, chains: Iterable[Chain]) -> PostingTally:
         """Post all chains. Raise `EngineStopped` if a batch times out or fails with an error that cannot be retried."""
@@ -128,19 +129,10 @@ class ChainPoster:
 
     async def _run_worker(self, batches: Iterator[list[Chain]]) -> None:
         for batch in batches:  # All workers share this iterator.
-            await self._wait_for_turn(sum(map(len, batch)))
+            await self._rate_limiter.wait_for_turn(sum(map(len, batch)))
             await self._post_batch(batch)
             if (wait := self._progress(self.tally)) is not None:
                 await wait
-
-    async def _wait_for_turn(self, transfers: int) -> None:
-        """Sleep as long as needed to keep all workers together within the rate limit."""
-        if self._pace.transfers_per_s <= 0:
-            return
-        now_s = time.monotonic()
-        start_s = max(now_s, self._next_start_s)
-        self._next_start_s = start_s + transfers / self._pace.transfers_per_s
-        await asyncio.sleep(start_s - now_s)
 
     async def _post_batch(self, chains: list[Chain]) -> None:
         deadline_s = asyncio.get_running_loop().time() + self._pace.retry_timeout_s

@@ -6,7 +6,6 @@ posted is always retried under its own id.
 """
 
 import asyncio
-import time
 from collections.abc import Callable, Iterator, Sequence
 from enum import IntEnum
 from itertools import batched
@@ -18,6 +17,7 @@ import numpy.typing as npt
 from apps.jobs.run_marks import TextsByReference, pack_marked_rows
 from apps.jobs.transfers import IDS_PER_READ_MAX, as_ids, derive_retry_id, is_reversed
 from engine.core.formats.records import CREDIT, DEBIT, FLAGS_SHIFT, ID, LAST_WORD, Flag, Words
+from operations.common.rate_limiter import RateLimiter
 from postingengine import AsyncClient, Fault, StoredTransfer
 from postingengine.results import CONFLICT_MAX, CONFLICT_MIN, REPLAYED, TOOK_EFFECT_MAX
 from postingengine.statements import ChainState
@@ -82,23 +82,6 @@ class JobPace(NamedTuple):
         if self.transfers_per_s <= 0:
             return self.batch_transfers
         return max(1, min(self.batch_transfers, int(self.transfers_per_s / BATCHES_PER_S_MIN)))
-
-
-class RateLimiter:
-    """Schedules the batches of all workers so that together they stay within a rate limit."""
-
-    def __init__(self, transfers_per_s: float) -> None:
-        self._transfers_per_s = transfers_per_s
-        self._next_s = 0.0
-
-    def reserve_start_s(self, transfers: int, now_s: float) -> float:
-        """Reserve rate limit capacity for a batch that is ready at `now_s`, and return the time at which it may be
-        sent, on the same clock.
-        """
-        start_s = max(now_s, self._next_s)
-        if self._transfers_per_s > 0:
-            self._next_s = start_s + transfers / self._transfers_per_s
-        return start_s
 
 
 class JobResults(NamedTuple):
@@ -190,8 +173,7 @@ class _BulkPoster:
 
     async def _run_worker(self, batches: Iterator[RowIndexes], progress: ProgressCallback) -> None:
         for batch in batches:  # All workers share this iterator.
-            now_s = time.monotonic()
-            await asyncio.sleep(self._rate_limiter.reserve_start_s(len(batch), now_s) - now_s)
+            await self._rate_limiter.wait_for_turn(len(batch))
             await self._post_batch(batch)
             progress(len(batch))
 

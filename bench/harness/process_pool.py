@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from bench.harness.load_process import Failure
 from engine.exit_codes import EngineStopped, ExitCode
+from operations.common.child_process import stop_process
 
 SILENCE_S_MAX: Final = 120.0
 """Longest time, in addition to the time of its work, for which a load process may send nothing."""
@@ -74,18 +75,9 @@ def start_load_processes[Job](
             pass_fds=descriptors,
             process_group=0,  # Ctrl-C reaches only the benchmark, which then stops the load.
         )
-        stack.callback(_stop_launcher, launcher)
+        stack.callback(stop_process, launcher, STOP_S_MAX)
         for child_end in child_ends:
             child_end.close()
         with contextlib.suppress(ConnectionError):  # The next read reports a launcher that has exited.
             connections[0].send((run, jobs))
         yield [LoadProcess(connection) for connection in connections]
-
-
-def _stop_launcher(launcher: subprocess.Popen[bytes]) -> None:
-    launcher.terminate()
-    try:
-        launcher.wait(STOP_S_MAX)
-    except subprocess.TimeoutExpired:
-        launcher.kill()
-        launcher.wait()

@@ -2,7 +2,6 @@
 
 import errno
 import shutil
-import socket
 import time
 from contextlib import ExitStack
 from pathlib import Path
@@ -16,7 +15,7 @@ from engine.exit_codes import EngineStopped, ExitCode
 from engine.host.paths import exists, is_dir, is_file
 from engine.rpc.sockets import open_blocking_channel
 from engine.storage.files import folder_contents
-from operations.common.cluster_file import FILE_NAME
+from operations.common.cluster_file import FILE_NAME, find_bind_error
 from operations.common.cluster_reader import groups_without_majority
 from operations.common.connection import Server, format_unreachable_group
 from operations.common.credentials import load_operator_credentials
@@ -283,14 +282,8 @@ def _choose_config_path(folder: Path, config_path: Path) -> Path:
 
 def is_listening(address: str) -> bool:
     """Return whether a process listens on a local address. The result is False for another machine's address."""
-    host, port = split_address(address)
-    with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_STREAM) as probe:
-        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        try:
-            probe.bind((host, port))
-        except OSError as error:
-            return error.errno == errno.EADDRINUSE
-        return False
+    error = find_bind_error(*split_address(address))
+    return error is not None and error.errno == errno.EADDRINUSE
 
 
 def _is_unused(folder: Path) -> bool:

@@ -1,6 +1,7 @@
 """Writes files so that they survive a power failure: write a temporary file, sync it, rename it and sync the folder."""
 
 import os
+import shutil
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -78,3 +79,13 @@ def write_and_rename(path: Path, content: bytes, temporary_path: Path) -> None:
         with suppress(OSError):
             temporary_path.unlink()
         raise
+
+
+def copy_durably(source: Path, target: Path) -> None:
+    """Copy a file, and sync the copy, its folder and the folder above. A missing folder is created."""
+    target.parent.mkdir(exist_ok=True)
+    shutil.copyfile(source, target)
+    with target.open("rb") as file:
+        sync_descriptor(file.fileno(), target)
+    sync_folder(target.parent)
+    sync_folder(target.parent.parent)

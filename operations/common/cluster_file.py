@@ -250,13 +250,18 @@ def _are_free(ports: range, taken_ports: Collection[int]) -> bool:
 
 def is_port_free(port: int, host: str = LOOPBACK) -> bool:
     """Return whether a server could bind to the port now."""
+    return find_bind_error(host, port) is None
+
+
+def find_bind_error(host: str, port: int) -> OSError | None:
+    """Return the error that a server would get if it bound to the address now, or None."""
     with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_STREAM) as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
             probe.bind((host, port))
-        except OSError:
-            return False
-        return True
+        except OSError as error:
+            return error
+        return None
 
 
 def format_group_section(

@@ -117,12 +117,8 @@ def decimal_places(number: Decimal) -> int:
     _, digits, exponent = number.as_tuple()
     if not isinstance(exponent, int):
         raise ValueError(f"{number} is not a number")
-    zeros = len(digits)
-    for index, digit in enumerate(reversed(digits)):
-        if digit != 0:
-            zeros = index
-            break
-    return 0 if zeros == len(digits) else max(-exponent - zeros, 0)
+    trailing_zeros = len(digits) - len(bytes(digits).rstrip(b"\0"))
+    return max(-exponent - trailing_zeros, 0) if number else 0
 
 
 # Conversion between ISO 8601 times in UTC and nanoseconds since 1970.

@@ -1,12 +1,10 @@
 """Writes a checked batch to the data folders of one group. Every step can be repeated after a crash."""
 
 import gc
-import shutil
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import closing
 from itertools import islice
-from pathlib import Path
 from tempfile import TemporaryFile
 from typing import Final
 
@@ -17,7 +15,7 @@ from engine.progress import Advance
 from engine.storage.environment import DATA_FILE
 from engine.storage.erasure.key_file import KeyFile
 from engine.storage.erasure.text_use_spool import TextUseSpool
-from engine.storage.files import sync_descriptor, sync_folder
+from engine.storage.files import copy_durably
 from engine.storage.folder import DataFolder
 from engine.storage.journal.block_span import join_blocks
 from engine.storage.journal.imported_blocks import ImportedJournal
@@ -59,9 +57,9 @@ class GroupWriter:
         gc.collect()
         with report_progress(f"Copying group {self._group}", len(folders) - 1, "replicas") as advance:
             for folder in folders[1:]:
-                _copy_environment(folders[0].store, folder.store)
+                copy_durably(folders[0].store / DATA_FILE, folder.store / DATA_FILE)
                 KeyFile(folder.store).merge(KeyFile(folders[0].store).ring)
-                _copy_environment(folders[0].views, folder.views)
+                copy_durably(folders[0].views / DATA_FILE, folder.views / DATA_FILE)
                 advance(1)
         return head, totals
 
@@ -129,12 +127,3 @@ class GroupWriter:
             finally:
                 views.stop()
                 texts.close_batch()
-
-
-def _copy_environment(source: Path, target: Path) -> None:
-    target.mkdir(exist_ok=True)
-    shutil.copyfile(source / DATA_FILE, target / DATA_FILE)
-    with (target / DATA_FILE).open("rb") as file:
-        sync_descriptor(file.fileno(), target / DATA_FILE)
-    sync_folder(target)
-    sync_folder(target.parent)

@@ -1,7 +1,6 @@
 """Runs `posting-engine up` as a subprocess, for commands that need a temporary cluster."""
 
 import json
-import signal
 import subprocess
 import sys
 import time
@@ -11,6 +10,7 @@ from typing import Any, Final, Self
 
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.host.paths import exists
+from operations.common.child_process import stop_process
 from operations.local_cluster.kernels import compile_with_progress
 from operations.local_cluster.up_state import READY_S_MAX
 
@@ -63,13 +63,7 @@ class UpProcess:
         if self._process is None:
             return ExitCode.OK
         process, self._process = self._process, None
-        process.send_signal(signal.SIGTERM)
-        try:
-            return process.wait(STOP_S_MAX)
-        except subprocess.TimeoutExpired:
-            process.kill()
-            process.wait()
-            return ExitCode.FAILED
+        return process.returncode if stop_process(process, STOP_S_MAX) else ExitCode.FAILED
 
     def _wait_until_ready(self) -> dict[str, Any]:
         deadline_s = time.monotonic() + READY_S_MAX

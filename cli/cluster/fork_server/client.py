@@ -19,6 +19,7 @@ from cli.cluster.children import ProcessLauncher
 from engine.exit_codes import ExitCode, require
 from engine.host.local_messages import open_socket_pair, send_message
 from engine.process.logs import rename_if_full
+from operations.common.child_process import stop_process
 from operations.local_cluster.hosts import Host
 
 # The request format. An older supervisor may send it to a newer fork server, so its fields must not change.
@@ -99,7 +100,7 @@ class ForkServer:
         if self._control is not None:
             self._control.close()
         if self._process is not None:
-            _terminate(self._process)
+            stop_process(self._process, STOP_TIMEOUT_S)
         self._control = self._process = None
 
     def _ensure_started(self) -> socket.socket:
@@ -118,16 +119,6 @@ class ForkServer:
                     start_new_session=True,
                 )
         return self._control
-
-
-def _terminate(process: subprocess.Popen[bytes]) -> None:
-    """Terminate a fork server, and kill it if it does not exit in time."""
-    process.terminate()
-    try:
-        process.wait(STOP_TIMEOUT_S)
-    except subprocess.TimeoutExpired:
-        process.kill()
-        process.wait()
 
 
 POLL_INTERVAL_S: Final = 0.02

@@ -34,7 +34,7 @@ from engine.storage.archive.tail import Tails
 from engine.storage.cold.cold_storage import ColdStorage
 from engine.storage.environment import DATA_FILE
 from engine.storage.erasure.key_file import KeyFile
-from engine.storage.files import sync_descriptor, sync_folder
+from engine.storage.files import copy_durably
 from engine.storage.folder import STANDBY_FILE, DataFolder, FolderIdentity, open_existing, open_folder, reassign_folder
 from engine.storage.journal.journal import JournalHead
 from engine.storage.recovery import DEFAULT_LIMITS, StoreLimits
@@ -253,16 +253,7 @@ def _copy_store(source: DataFolder, cluster_id: str, group: int, folders: Mappin
         if folder != source.path:
             shutil.rmtree(folder, ignore_errors=True)
             with open_folder(folder, FolderIdentity(cluster_id, group, name)) as target_folder:
-                _copy_durably(source.store / DATA_FILE, target_folder.store / DATA_FILE)
+                copy_durably(source.store / DATA_FILE, target_folder.store / DATA_FILE)
                 KeyFile(target_folder.store).merge(KeyFile(source.store).ring)
                 if exists(source.views / DATA_FILE):
-                    _copy_durably(source.views / DATA_FILE, target_folder.views / DATA_FILE)
-
-
-def _copy_durably(source: Path, target: Path) -> None:
-    target.parent.mkdir()
-    shutil.copyfile(source, target)
-    with target.open("rb") as file:
-        sync_descriptor(file.fileno(), target)
-    sync_folder(target.parent)
-    sync_folder(target.parent.parent)
+                    copy_durably(source.views / DATA_FILE, target_folder.views / DATA_FILE)

@@ -1,11 +1,10 @@
 """Serves a batch of GetAccounts requests with one leadership confirmation and one job."""
 
-import asyncio
 from functools import partial
 from itertools import pairwise
 
 from engine.core.formats.records import AccountFlag
-from engine.host.shared_tasks import join_shared_task
+from engine.host.shared_tasks import join_shared_task, start_shared_task
 from engine.rpc.read_batches.queue import LOOKUPS, DivideBatch, Read, ReadQueue
 from engine.rpc.wire.accounts import AccountSnapshot, encode_accounts
 from engine.service.reading.accounts import (
@@ -99,8 +98,7 @@ class AccountBatchReader:
     def _share_snapshot(self, reads: list[Read]) -> None:
         """Serve equal requests with one snapshot, because many callers read the same hot account."""
         request, deadline_s = GetAccountsRequest.FromString(reads[0].request), max(read.deadline_s for read in reads)
-        task = asyncio.create_task(read_latest_snapshot(self._replica, request, deadline_s))
-        task.add_done_callback(lambda _: task.cancelled() or task.exception())  # All callers may have left.
+        task = start_shared_task(read_latest_snapshot(self._replica, request, deadline_s))
         for read in reads:
             read.continue_with(join_shared_task(task))
 

@@ -10,10 +10,11 @@ from typing import Any
 import grpc
 import pytest
 
-from apps.jobs.bulk_poster import JobPace, JobResults, PaymentState, RateLimiter, post_rows
+from apps.jobs.bulk_poster import JobPace, JobResults, PaymentState, post_rows
 from apps.jobs.input_fingerprint import compute_fingerprint, is_only_run, mark_list_replaced, record_input
 from apps.jobs.transfers import Job, as_amounts, as_ids, build_transfer_rows, derive_retry_id
 from engine.core.formats.records import CREDIT, ID, REFERENCE, Words
+from operations.common.rate_limiter import RateLimiter
 from operations.files.errors import MatchingError
 from postingengine import Account, AccountFlag, AccountUpdate, AsyncClient, DeadlineExceeded, NotAllowed
 from postingengine.common.faults import ErrorStatus
