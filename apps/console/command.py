@@ -18,7 +18,7 @@ from operations.common.chart import load_chart
 from operations.common.extras import import_extra
 from operations.common.output import print_line
 from operations.common.target import ClusterTarget
-from operations.options.common import chart_option, server_options
+from operations.options.common import chart_option, reporting_bad_value, server_options
 
 LISTEN_DEFAULT: Final = "127.0.0.1:7080"
 LOOPBACK_HOSTS: Final = ("127.0.0.1", "::1", "localhost")
@@ -60,10 +60,8 @@ def console(
 
     Install its dependencies with `make console` in a checkout, or with `pip install 'posting-engine[console]'`.
     """
-    try:
+    with reporting_bad_value("--listen"):
         host, listen_port = split_address(listen)
-    except ValueError as error:
-        raise click.BadParameter(str(error), param_hint="--listen") from error
     port = port or listen_port
     listen = f"{f'[{host}]' if ':' in host else host}:{port}"
     import_extra("apps.console.server", "console")

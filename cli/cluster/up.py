@@ -47,6 +47,7 @@ from operations.common.cluster_file import (
 )
 from operations.common.connection import Server
 from operations.common.credentials import load_operator_credentials
+from operations.common.output import format_count
 from operations.common.signals import interrupt_on_signals
 from operations.local_cluster.hosts import read_hosts
 from operations.local_cluster.kernels import compile_once
@@ -366,13 +367,9 @@ def _format_ready_message(supervisor: Supervisor, path: Path) -> str:
         [process for process in children if process not in unavailable]
         for children in (supervisor.nodes, supervisor.routers)
     )
-    counts = f"{_pluralize(len(nodes), 'node')} and {_pluralize(len(routers), 'router')}"
+    counts = f"{format_count(len(nodes), 'node')} and {format_count(len(routers), 'router')}"
     suffix = f", without {', '.join(child.name for child in unavailable)}" if unavailable else ""
     return f"Serving at {_choose_entry_point(supervisor).address}: {counts} of {path}{suffix}. Ctrl-C stops them."
-
-
-def _pluralize(number: int, noun: str) -> str:
-    return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
 
 
 @click.command()

@@ -6,7 +6,7 @@ from operations.common.account_changes import describe_changes, list_changes
 from operations.common.connection import Server, mark_last_entry, read_pages, take_first, warn_truncated
 from operations.common.output import json_option, print_json, print_table
 from operations.common.values import format_timestamp, id_text
-from operations.options.common import ID, with_server
+from operations.options.common import ID, limit_option, with_server
 from postingengine import AccountRevision, as_id
 from postingengine.account_history import decode_revision
 from postingengine.v1.history_pb2 import ListAccountChangesRequest
@@ -15,9 +15,7 @@ from postingengine.v1.history_pb2 import ListAccountChangesRequest
 @click.command()
 @click.argument("account", type=ID)
 @click.option("--newest", is_flag=True, help="List the newest changes first.")
-@click.option(
-    "--limit", type=click.IntRange(1), default=1000, show_default=True, help="Maximum number of changes to show."
-)
+@limit_option("changes")
 @json_option
 @with_server
 def history(server: Server, account: bytes, newest: bool, limit: int, as_json: bool) -> None:

@@ -48,7 +48,15 @@ from operations.common.connection import (
     staleness_ms,
     warn_truncated,
 )
-from operations.common.output import json_option, print_json, print_json_list, print_line, print_note, print_table
+from operations.common.output import (
+    add_optional_columns,
+    json_option,
+    print_json,
+    print_json_list,
+    print_line,
+    print_note,
+    print_table,
+)
 from operations.common.references import Reference, format_reference
 from operations.common.report_calendar import CalendarName, describe_coverage, format_instant
 from operations.common.values import PointInTime, format_amount, format_timestamp, id_text, parse_amount, parse_balance
@@ -58,6 +66,8 @@ from operations.options.common import (
     ID,
     basis_option,
     build_account_refusal,
+    limit_option,
+    reporting_bad_value,
     stale_option,
     with_server,
     with_server_to_read,
@@ -147,17 +157,15 @@ def print_accounts(server: Server, ids: Sequence[bytes], answers: Iterable[Accou
 def _print_table(
     server: Server, answers: Sequence[AccountAnswer], previous_widths: dict[str, int] | None = None
 ) -> None:
-    accounts, columns = [answer.state.account for answer in answers], list(COLUMNS)
-    rows = [list(_format_account_row(server, answer.state)) for answer in answers]
+    accounts = [answer.state.account for answer in answers]
+    rows = [_format_account_row(server, answer.state) for answer in answers]
     codes = [read_chart_for_display(server).format_code(account.code) if account.code else "" for account in accounts]
     references = [format_reference(account) for account in accounts]
     remaining_limits = {
         name: [_format_left_today(server, answer.state, side) for answer in answers]
         for name, side in (("left today", "debit"), ("room today", "credit"))
     }
-    for name, values in (*remaining_limits.items(), ("code", codes), ("reference", references)):
-        if any(values):
-            columns, rows = [*columns, name], [[*row, value] for row, value in zip(rows, values, strict=True)]
+    columns, rows = add_optional_columns(COLUMNS, rows, remaining_limits | {"code": codes, "reference": references})
     print_table(
         *add_description_column(columns, rows, accounts),
         numbers=(*NUMERIC_COLUMNS, *remaining_limits),
@@ -378,10 +386,8 @@ def _parse_balance_bound(server: Server, ledger: int, text: str | None, option: 
         return None
     if not ledger:
         raise click.UsageError(f"{option} requires --ledger, to determine the currency")
-    try:
+    with reporting_bad_value(option):
         return int128(parse_balance(text, server.scale(ledger)))
-    except ValueError as error:
-        raise click.BadParameter(str(error), param_hint=option) from error
 
 
 @click.group(commands=[history])
@@ -513,9 +519,7 @@ def show(server: Server, ids: tuple[bytes, ...], consistency: Consistency | None
 @click.option(
     "--all", "with_kept", is_flag=True, help="Include the internal accounts that commands create for their own use."
 )
-@click.option(
-    "--limit", type=click.IntRange(1), default=1000, show_default=True, help="Maximum number of accounts to show."
-)
+@limit_option("accounts")
 @stale_option
 @json_option
 @with_server_to_read
@@ -751,10 +755,8 @@ def _parse_limit_amount(text: str | None, scale: int, option: str = "overdraft")
     """Parse the amount of a limit into minor units. Unlike a transfer amount, it may be zero."""
     if text is None or (text.strip("0.") == "" and ("0" in text or option == "overdraft")):
         return 0
-    try:
+    with reporting_bad_value(f"--{option}"):
         return parse_amount(text, scale)
-    except ValueError as error:
-        raise click.BadParameter(str(error), param_hint=f"--{option}") from error
 
 
 def _report_outcome(

@@ -42,7 +42,14 @@ from operations.common.event_stream import (
     forget_subscription,
     translate_stream_faults,
 )
-from operations.common.output import add_large_number_strings, json_option, print_json, print_line, print_table
+from operations.common.output import (
+    add_large_number_strings,
+    add_optional_columns,
+    json_option,
+    print_json,
+    print_line,
+    print_table,
+)
 from operations.common.signals import stop_on_sigterm
 from operations.common.transfer_display import list_overrides
 from operations.common.values import format_amount, format_requested_amount, format_timestamp, id_text
@@ -359,11 +366,8 @@ def list_subscriptions(cluster: ClusterReader, as_json: bool) -> None:
             (cursor.subscription, str(group), str(cursor.behind), _format_cursor_time(cursor) or "the beginning")
             for group, cursor in cursors
         ]
-        if any(cursor.caller for _, cursor in cursors):
-            with_callers = [(*row, cursor.caller) for row, (_, cursor) in zip(rows, cursors, strict=True)]
-            print_table((*COLUMNS, "caller"), with_callers, numbers=COLUMNS[1:3])
-        else:
-            print_table(COLUMNS, rows, numbers=COLUMNS[1:3])
+        callers = [cursor.caller for _, cursor in cursors]
+        print_table(*add_optional_columns(COLUMNS, rows, {"caller": callers}), numbers=COLUMNS[1:3])
     else:
         print_line("There is no named subscription.")
     for problem in () if as_json else (problem for status in statuses for problem in status.list_problems()):

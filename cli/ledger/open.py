@@ -28,12 +28,12 @@ from operations.common.connection import (
     unreachable_group_json,
     warn_truncated,
 )
-from operations.common.output import json_option, print_json, print_line, print_table
+from operations.common.output import add_optional_columns, json_option, print_json, print_line, print_table
 from operations.common.reconciliation import is_bucket_move as is_move
 from operations.common.references import format_reference
 from operations.common.transfer_display import display_amount, expiry_time_ns
 from operations.common.values import NS_PER_S, format_amount, format_timestamp, id_text
-from operations.options.common import ID, stale_option, with_cluster, with_server_to_read
+from operations.options.common import ID, limit_option, stale_option, with_cluster, with_server_to_read
 from operations.options.texts import add_description_column, format_metadata, text_fields_to_json
 from postingengine.common.amounts import unsigned
 from postingengine.v1.admin_service_pb2 import OpenLeg, OpenReservation
@@ -76,9 +76,7 @@ ALL_REMAINING_LABEL: Final = "all left"
 
 
 @click.command(name="open")
-@click.option(
-    "--limit", type=click.IntRange(1), default=1000, show_default=True, help="Maximum number of entries to show."
-)
+@limit_option("entries")
 @json_option
 @with_cluster
 def open_reservations(cluster: ClusterReader, limit: int, as_json: bool) -> None:
@@ -259,9 +257,7 @@ ACCOUNT_RESERVATION_COLUMNS = (
 
 @click.command()
 @click.argument("account", type=ID)
-@click.option(
-    "--limit", type=click.IntRange(1), default=1000, show_default=True, help="Maximum number of reservations to show."
-)
+@limit_option("reservations")
 @stale_option
 @json_option
 @with_server_to_read
@@ -293,9 +289,8 @@ def _add_annotation_column(
     columns: Sequence[str], rows: list[list[str]], reservations: Sequence[StoredTransfer | OpenReservation]
 ) -> tuple[Sequence[str], list[list[str]]]:
     """Return a table with the reservations' annotations as a further column, if any reservation has one."""
-    if not any(cells := [format_metadata(reservation.annotations) for reservation in reservations]):
-        return columns, rows
-    return [*columns, "annotations"], [[*row, cell] for row, cell in zip(rows, cells, strict=True)]
+    cells = [format_metadata(reservation.annotations) for reservation in reservations]
+    return add_optional_columns(columns, rows, {"annotations": cells})
 
 
 def _format_account_reservation_row(server: Server, stored: StoredTransfer) -> list[str]:

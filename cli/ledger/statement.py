@@ -21,7 +21,7 @@ from operations.common.output import json_option, print_json_list, print_table
 from operations.common.references import format_reference
 from operations.common.report_calendar import CalendarName
 from operations.common.values import format_amount, format_timestamp, id_text
-from operations.options.common import BASIS_BY_NAME, ID, basis_option, stale_option, with_server_to_read
+from operations.options.common import BASIS_BY_NAME, ID, basis_option, limit_option, stale_option, with_server_to_read
 from operations.options.dates import PERIOD_BOUND, DateOptions, calendar_option
 from operations.options.texts import add_description_column, text_fields_to_json
 from postingengine.common.amounts import signed, unsigned
@@ -45,9 +45,7 @@ COLUMNS: Final = ("debit", "credit", "balance", "other account", "kind", "transf
 @calendar_option
 @click.option("--newest", is_flag=True, help="List the newest entries first.")
 @click.option("--omit-zero", is_flag=True, help="Leave out the legs that moved nothing.")
-@click.option(
-    "--limit", type=click.IntRange(1), default=1000, show_default=True, help="Maximum number of entries to show."
-)
+@limit_option("entries")
 @stale_option
 @json_option
 @with_server_to_read

@@ -13,7 +13,7 @@ from operations.common.account_reads import fetch_account_ledger
 from operations.common.connection import LedgerInfo, Server, format_status, is_permission_denied
 from operations.common.output import print_json, print_note, print_table
 from operations.common.values import format_amount, format_timestamp, id_text, parse_amount
-from operations.options.common import CODE_MAX, ID, TIME, build_transfer_refusal
+from operations.options.common import CODE_MAX, ID, TIME, build_transfer_refusal, reporting_bad_value
 from postingengine import Fault, Id, Kind, NotFound, Outcome, Result, Transfer, as_id
 from postingengine.common.faults import PERMANENT_CODES
 
@@ -90,10 +90,8 @@ def _read_ledger(server: Server, account: bytes) -> LedgerInfo:
 
 def parse_amount_argument(text: str, scale: int, name: str = "AMOUNT") -> int:
     """Parse a positive amount into minor units, or fail with a usage error."""
-    try:
+    with reporting_bad_value(name):
         return parse_amount(text, scale)
-    except ValueError as error:
-        raise click.BadParameter(str(error), param_hint=name) from error
 
 
 def post_legs(server: Server, legs: Sequence[Transfer], retry_id: bytes, *, with_balances: bool) -> list[Result]:

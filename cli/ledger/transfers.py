@@ -23,7 +23,7 @@ from operations.common.connection import (
     warn_if_range_empty,
     warn_truncated,
 )
-from operations.common.output import json_option, print_json, print_line, print_table
+from operations.common.output import add_optional_columns, json_option, print_json, print_line, print_table
 from operations.common.references import Reference, format_reference
 from operations.common.report_calendar import CalendarName
 from operations.common.transfer_display import (
@@ -37,7 +37,15 @@ from operations.common.transfer_display import (
     reservation_state_name,
 )
 from operations.common.values import format_amount, format_requested_amount, format_timestamp, id_text, parse_amount
-from operations.options.common import ID, ParsedParamType, stale_option, unless_subcommand, with_server_to_read
+from operations.options.common import (
+    ID,
+    ParsedParamType,
+    limit_option,
+    reporting_bad_value,
+    stale_option,
+    unless_subcommand,
+    with_server_to_read,
+)
 from operations.options.dates import PERIOD_BOUND, DateOptions, calendar_option
 from operations.options.owners import OWNER
 from operations.options.texts import (
@@ -344,9 +352,7 @@ def _parse_caller(text: str) -> str:
 @click.option("--refusals", is_flag=True, help="Include refused transfers.")
 @click.option("--only-refusals", is_flag=True, help="Show only refused transfers, such as declined payments.")
 @click.option("--newest", is_flag=True, help="List the newest transfers first.")
-@click.option(
-    "--limit", type=click.IntRange(1), default=50, show_default=True, help="Maximum number of transfers to show."
-)
+@limit_option("transfers", default=50)
 @stale_option
 @json_option
 @unless_subcommand
@@ -456,7 +462,7 @@ transfers.add_command(redact)
 
 def print_transfers(server: Server, stored_transfers: Sequence[StoredTransfer]) -> None:
     """Print a table with one row per transfer. Overrides, callers and annotations get a column if needed."""
-    columns, rows = list(COLUMNS), [_format_transfer_row(server, stored) for stored in stored_transfers]
+    rows = [_format_transfer_row(server, stored) for stored in stored_transfers]
     optional_columns = {
         "overrides": [", ".join(list_overrides(sum(stored.transfer.flags))) for stored in stored_transfers],
         "caller": [stored.asked_by for stored in stored_transfers],
@@ -465,18 +471,14 @@ def print_transfers(server: Server, stored_transfers: Sequence[StoredTransfer]) 
             for stored in stored_transfers
         ],
     }
-    for column, cells in optional_columns.items():
-        if any(cells):
-            columns, rows = [*columns, column], [[*row, cell] for row, cell in zip(rows, cells, strict=True)]
+    columns, rows = add_optional_columns(COLUMNS, rows, optional_columns)
     table = add_description_column(columns, rows, [stored.transfer for stored in stored_transfers])
     print_table(*table, numbers=["amount"])
 
 
 def _parse_amount_bound(server: Server, ledger: int, text: str | None, option: str) -> Uint128 | None:
-    try:
+    with reporting_bad_value(option):
         return uint128(parse_amount(text, server.scale(ledger))) if text else None
-    except ValueError as error:
-        raise click.BadParameter(str(error), param_hint=option) from error
 
 
 def _format_transfer_row(server: Server, stored: StoredTransfer) -> list[str]:

@@ -5,7 +5,7 @@ import inspect
 import itertools
 import json
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
 from enum import Enum
@@ -117,6 +117,19 @@ def print_table(
         _print_vertically(console, columns, cells)
     else:
         console.print(table)
+
+
+def add_optional_columns(
+    columns: Sequence[str], rows: Iterable[Sequence[str]], cells_by_column: Mapping[str, Sequence[str]]
+) -> tuple[list[str], list[list[str]]]:
+    """Return a table's columns and rows, with each further column in which any cell has a text."""
+    added = {column: cells for column, cells in cells_by_column.items() if any(cells)}
+    return [*columns, *added], [[*row, *cells] for row, *cells in zip(rows, *added.values(), strict=True)]
+
+
+def format_count(count: int, noun: str) -> str:
+    """Format a count with its noun, adding an "s" unless the count is 1."""
+    return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
 
 
 def _print_lines(

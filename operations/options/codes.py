@@ -7,6 +7,7 @@ import click
 
 from operations.common.chart import ChartOfAccounts, read_cluster_chart
 from operations.common.connection import Server
+from operations.options.common import reporting_bad_value
 
 
 def code_option[Command: Callable[..., Any]](
@@ -20,10 +21,8 @@ def code_option[Command: Callable[..., Any]](
 
 def parse_codes(texts: Sequence[str], chart: ChartOfAccounts) -> tuple[int, ...]:
     """Convert the values of `--code` to account codes, or fail with a usage error."""
-    try:
+    with reporting_bad_value("--code"):
         return tuple(map(chart.parse_code, texts))
-    except ValueError as error:
-        raise click.BadParameter(str(error), param_hint="--code") from error
 
 
 def resolve_codes(server: Server, *texts: str) -> tuple[int, ...]:

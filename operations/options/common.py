@@ -1,8 +1,8 @@
 """Options and parameter types that several commands share."""
 
 import functools
-from collections.abc import Callable
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
 from datetime import date
 from pathlib import Path
 from typing import Any, Final, cast
@@ -61,6 +61,21 @@ class ParsedParamType[Value](click.ParamType[Value]):
             return self._parse(value) if isinstance(value, str) else cast(Value, value)
         except ValueError as error:
             self.fail(str(error), param, ctx)
+
+
+@contextmanager
+def reporting_bad_value(name: str | None = None) -> Iterator[None]:
+    """Convert a ValueError to a usage error about the option or argument `name`. A callback needs no name."""
+    try:
+        yield
+    except ValueError as error:
+        raise click.BadParameter(str(error), param_hint=name) from error
+
+
+def limit_option[Command: Callable[..., Any]](items: str, default: int = 1000) -> Callable[[Command], Command]:
+    """Build the option `--limit` of a command that lists `items`."""
+    help_text = f"Maximum number of {items} to show."
+    return click.option("--limit", type=click.IntRange(1), default=default, show_default=True, help=help_text)
 
 
 def _parse_id_argument(text: str) -> bytes:
@@ -303,10 +318,8 @@ def server_options(command: Callable[..., Any], *, waits: bool = True) -> Callab
 def _validate_address(ctx: click.Context, param: click.Parameter, value: str | None) -> str | None:
     """Reject a malformed `--server` value, because gRPC would treat it as a host name and wait until the deadline."""
     if value and not value.startswith(GRPC_SCHEMES):
-        try:
+        with reporting_bad_value():
             split_address(value)
-        except ValueError as error:
-            raise click.BadParameter(str(error), ctx=ctx, param=param) from error
     return value
 
 

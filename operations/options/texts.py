@@ -8,6 +8,7 @@ from unicodedata import normalize
 
 import click
 
+from operations.common.output import add_optional_columns
 from operations.common.references import TEXT_PREFIX, Reference, candidate_references
 from operations.common.values import parse_id
 from operations.options.common import ParsedParamType
@@ -133,9 +134,7 @@ def add_description_column(
     columns: Sequence[str], rows: Iterable[Sequence[str]], records: Iterable[MessageWithTexts]
 ) -> tuple[list[str], list[list[str]]]:
     """Return a table's columns and rows, with columns for descriptions and metadata if any record has them."""
-    all_columns, table = list(columns), [list(row) for row in rows]
     texts = [(record.description, format_metadata(record.metadata)) for record in records]
-    for column, cells in zip(("description", "metadata"), zip(*texts, strict=True), strict=False):
-        if any(cells):
-            all_columns, table = [*all_columns, column], [[*row, cell] for row, cell in zip(table, cells, strict=True)]
-    return all_columns, table
+    return add_optional_columns(
+        columns, rows, dict(zip(("description", "metadata"), zip(*texts, strict=True), strict=False))
+    )

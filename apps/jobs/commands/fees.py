@@ -10,7 +10,7 @@ from apps.jobs.statements.monthly_statement import month_option
 from operations.common.connection import LedgerInfo, Server
 from operations.common.values import parse_amount
 from operations.options.codes import code_option, resolve_codes
-from operations.options.common import ID, with_router
+from operations.options.common import ID, reporting_bad_value, with_router
 from operations.options.texts import DESCRIPTION
 
 
@@ -62,7 +62,5 @@ def command(
 
 
 def _parse_price(text: str | None, option: str, ledger: LedgerInfo) -> int:
-    try:
+    with reporting_bad_value(option):
         return 0 if text is None else parse_amount(text, ledger.scale)
-    except ValueError as error:
-        raise click.BadParameter(str(error), param_hint=option) from error

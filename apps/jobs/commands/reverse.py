@@ -21,7 +21,7 @@ from operations.common.output import json_option, print_json, print_line, print_
 from operations.common.references import Reference
 from operations.common.report_calendar import CalendarName
 from operations.common.values import format_amount, id_text, parse_amount
-from operations.options.common import CODE_MAX, ID, with_server
+from operations.options.common import CODE_MAX, ID, reporting_bad_value, with_server
 from operations.options.dates import PERIOD_BOUND, DateOptions, calendar_option
 from operations.options.texts import build_metadata_option, description_option, search_reference_option
 from postingengine import Flag
@@ -135,10 +135,8 @@ def _require_one_ledger(server: Server, payments: Sequence[FoundPayment]) -> Led
 def _require_expected(
     payments: Sequence[FoundPayment], ledger: LedgerInfo, expected_count: int | None, total_text: str | None
 ) -> None:
-    try:
+    with reporting_bad_value("--expect-total"):
         expected_total = None if total_text is None else parse_amount(total_text, ledger.scale)
-    except ValueError as error:
-        raise click.BadParameter(str(error), param_hint="--expect-total") from error
     total = sum(payment.moved for payment in payments)
     if expected_count not in (None, len(payments)) or expected_total not in (None, total):
         found = f"the search found a count of {len(payments)} and a total of {format_amount(total, ledger.scale)}"

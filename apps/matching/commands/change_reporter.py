@@ -19,9 +19,9 @@ from apps.matching.commands.output import (
 )
 from apps.matching.matcher import OpenItem
 from apps.matching.ordering import StatementGap
-from apps.matching.session.reconciliation import Reconciliation, format_count
+from apps.matching.session.reconciliation import Reconciliation
 from engine.formatting import escape_json_for_terminal
-from operations.common.output import print_line
+from operations.common.output import format_count, print_line
 from operations.common.values import id_text
 
 

@@ -18,7 +18,7 @@ from apps.matching.matcher import GRACE_DAYS
 from apps.matching.reader import ReadOptions
 from apps.matching.session.folder_watch import watch_folder
 from apps.matching.session.metrics import OpenItemMetrics, serve_metrics
-from apps.matching.session.reconciliation import compare_balances, count_by_state, format_count, summarize_payouts
+from apps.matching.session.reconciliation import compare_balances, count_by_state, summarize_payouts
 from apps.matching.session.session import MatchingSession, MatchOptions, translate_errors
 from apps.matching.settlement import (
     BUILT_IN_MAPPINGS,
@@ -32,13 +32,13 @@ from apps.matching.statement_ledger import find_open_item, has_line_or_entry
 from engine.config import LOOPBACK, split_address
 from engine.exit_codes import EngineStopped, ExitCode
 from operations.common.connection import Server
-from operations.common.output import json_option, print_json, print_line
+from operations.common.output import format_count, json_option, print_json, print_line
 from operations.common.signals import stop_on_sigterm
 from operations.common.values import id_text
 from operations.files.amounts import DECIMAL_SEPARATORS, AccountCurrency, parse_units
 from operations.files.csv_tables import CsvDialect
 from operations.files.dates import DATE_ORDERS, EPOCH
-from operations.options.common import ID, with_router
+from operations.options.common import ID, reporting_bad_value, with_router
 from operations.options.tables import null_option, quotes_option, sheet_option
 from postingengine import Side, as_id
 
@@ -80,10 +80,8 @@ def parse_metrics_address(ctx: click.Context, param: click.Parameter, value: str
     if value is None:
         return None
     address = f"{LOOPBACK}:{value}" if value.isdecimal() else value
-    try:
+    with reporting_bad_value():
         split_address(address)
-    except ValueError as error:
-        raise click.BadParameter(str(error), ctx=ctx, param=param) from error
     return address
 
 
@@ -376,10 +374,8 @@ def _parse_side(money_in: str | None) -> Side | None:
 
 
 def _parse_tolerance(text: str, account_currency: AccountCurrency) -> int:
-    try:
+    with reporting_bad_value("--tolerance"):
         return parse_units(text, account_currency.scale)
-    except ValueError as error:
-        raise click.BadParameter(str(error), param_hint="--tolerance") from error
 
 
 def _load_mapping(name: str) -> ColumnMapping:

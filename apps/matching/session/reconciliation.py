@@ -42,11 +42,6 @@ class Reconciliation(NamedTuple):
         return self.lines[item.lines[0]].day if item.lines else self.entries.day(item.entries[0])
 
 
-def format_count(count: int, noun: str) -> str:
-    """Format a count with its noun, adding an "s" unless the count is 1."""
-    return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
-
-
 def count_rows(lines: Sequence[StoredLine]) -> int:
     """Count bank statement lines, treating a payment and its fee as one line if they came from the same row of
     a file.

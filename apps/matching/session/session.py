@@ -43,7 +43,7 @@ from apps.matching.repair_checks import (
     find_opposite_sign_items,
     is_duplicate_of_repair,
 )
-from apps.matching.session.reconciliation import Reconciliation, count_rows, find_skipped_batches, format_count
+from apps.matching.session.reconciliation import Reconciliation, count_rows, find_skipped_batches
 from apps.matching.statement_ledger import (
     StatementLedger,
     assign_unused_id,
@@ -62,7 +62,7 @@ from engine.exit_codes import EngineStopped, ExitCode
 from operations.common.account_reads import LEDGER_SUFFIX, fetch_account_ledger, fetch_tenant
 from operations.common.conflicts import format_conflict_warning
 from operations.common.connection import Server
-from operations.common.output import explain_outcome, print_note
+from operations.common.output import explain_outcome, format_count, print_note
 from operations.common.settings_changes import build_add_ledger_request, require_in_use
 from operations.common.values import id_text
 from operations.files.amounts import AccountCurrency
