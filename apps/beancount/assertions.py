@@ -16,9 +16,10 @@ from apps.beancount.decompose import ROUNDING, TRADING
 from apps.beancount.plan import PlannedAccount
 from apps.beancount.previous_imports import ImportedLegs
 from apps.beancount.source import Assertion, Balances
-from operations.common.values import TIME_NS_MAX, day_start_ns
+from operations.common.values import day_start_ns
 from postingengine.common import wire
 from postingengine.common.amounts import signed
+from postingengine.common.spelling import TIME_NS_MAX
 from postingengine.sending.balancer import Endpoints
 from postingengine.v1.posting_service_pb2 import (
     GetBalanceAtRequest,

@@ -16,9 +16,11 @@ from typing import Final, NamedTuple
 
 from apps.beancount.decompose import ROUNDING, TRADING, AccountKey, DecomposedTransaction, Movement, decompose
 from apps.beancount.source import BeancountFile, Transaction
+from engine.core.bounds import ID_BYTES
 from engine.exit_codes import EngineStopped, ExitCode
-from operations.common.values import TIME_NS_MAX, day_start_ns, decimal_places, id_of_name
+from operations.common.values import day_start_ns, decimal_places, id_of_name
 from operations.files.amounts import get_currency_decimals
+from postingengine.common.spelling import TIME_NS_MAX
 from postingengine.texts import fitted
 
 ACCOUNT_CODE_BY_ROOT: Final = {
@@ -31,7 +33,6 @@ ACCOUNT_CODE_BY_ROOT: Final = {
     ROUNDING: 7,
 }
 """The account code for each root account name. Other root names get the code 0."""
-ID_BYTES: Final = 16
 _HASH_PERSONALIZATION: Final = b"pe-beancount-1"
 """The BLAKE2 personalization that keeps the ids of Beancount imports distinct from all other ids.
 

@@ -14,9 +14,10 @@ from apps.console.visitors import ReadDenied
 from engine.core.accounts.name_pattern import WILDCARD
 from engine.core.roles import Role
 from engine.exit_codes import ExitCode, require
-from operations.common.references import TEXT_PREFIX, Reference
+from operations.common.references import Reference
 from operations.common.values import id_of_name, id_text, parse_id
 from postingengine.common.ids import NAME_PREFIX
+from postingengine.common.spelling import TEXT_PREFIX
 from postingengine.common.text_rules import fault_in
 from postingengine.common.texts import NAME_BYTES_MAX, REFERENCE_BYTES_MAX
 from postingengine.v1.account_pb2 import Account, AccountAnswer

@@ -13,8 +13,9 @@ import click
 
 from bench.commands.output import Outputs
 from bench.harness.plan import DURATION_S_MAX, GENERATORS_MAX, Arrivals
+from engine.config import PORT_MAX
 from operations.common.target import ClusterTarget
-from operations.options.common import PORT_MAX, ParsedParamType
+from operations.options.common import ParsedParamType
 from postingengine.common.rows import BATCH_TRANSFERS_MAX
 
 Decorator = Callable[[Callable[..., Any]], Callable[..., Any]]

@@ -13,11 +13,11 @@ import numpy.typing as npt
 
 from bench.accounts import LEDGER
 from bench.contention.accounts import FEES, PAYER, WorkloadAccounts
+from bench.harness.balances import IntArray
 from bench.harness.batches import AMOUNT_MAX, build_commits, build_reserves, time_ordered_ids
 from engine.core.formats import records
 from engine.core.formats.records import AMOUNT, CREDIT, DEBIT, ID, LAST_WORD, RECORD_WORDS, Kind, Words
 
-IntArray = npt.NDArray[np.int64]
 NO_PARTNER: Final = (
     "accounts are so few that one has nobody to pay in the groups that the shares ask for: choose more --accounts"
 )

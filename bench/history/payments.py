@@ -14,9 +14,9 @@ from bench.harness.flows.catalog import FEE_PERCENT, READ_FLOWS, RESERVATION_TIM
 from bench.harness.flows.ledger import DESCRIPTION, METADATA_KEY
 from bench.harness.flows.mix import parse_mix
 from bench.harness.flows.wallet import PRICE_COUNT, PRICE_MIN, SHOPS, Wallet
-from engine.core.bounds import BATCH_TRANSFERS_MAX
+from engine.core.bounds import BATCH_TRANSFERS_MAX, ID_BYTES
 from engine.core.formats.records import RECORD_DTYPE, RECORD_WORDS, AccountFlag, Flag, Kind, Words
-from engine.core.formats.texts import ID_BYTES, TextKind, encode_reference_text, encode_texts
+from engine.core.formats.texts import TextKind, encode_reference_text, encode_texts
 from postingengine.common.texts import compute_metadata_key, encode_metadata_text, reference_of
 
 FLOWS_PER_BATCH: Final = BATCH_TRANSFERS_MAX // 4

@@ -10,12 +10,12 @@ import grpc
 import numpy as np
 import numpy.typing as npt
 
-from bench.accounts import CODE, create_accounts
+from bench.accounts import CODE, LEDGER, create_accounts
 from bench.cluster import running_cluster
 from bench.harness.balances import Ids, read_balances
 from bench.harness.batches import extract_outcomes
 from bench.harness.local_cluster import BenchCluster
-from bench.peers.peer import DEADLINE_S, LEDGER, BlockingPoster, Call, Certificates, NotPosted, Poster, Servers
+from bench.peers.peer import DEADLINE_S, BlockingPoster, Call, Certificates, NotPosted, Poster, Servers
 from engine.config import SecurityConfig
 from engine.core.formats.records import Words
 from engine.rpc.tls.certificates import AUTHORITY_FILE, certificate_paths

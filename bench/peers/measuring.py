@@ -13,6 +13,7 @@ import numpy as np
 
 from bench.harness.balances import ExpectedBalances, Ids
 from bench.harness.batches import account_ids
+from bench.harness.flows.measurement import SUSTAINED_SHARE_MIN
 from bench.harness.histograms import Histogram
 from bench.harness.process_pool import LoadProcess
 from bench.harness.sending import LoadResult, Pace
@@ -27,8 +28,6 @@ HEADROOM_FACTOR: Final = 1.5
 """Safety factor on the number of transfers to generate, so that callers do not run out."""
 RAMP_FRACTIONS: Final = (0.25, 0.5, 0.7, 0.8, 0.9, 1.0, 1.1, 1.25)
 """The rising fixed rates at which latency is measured, as fractions of the system's full-speed rate."""
-SUSTAINED_SHARE_MIN: Final = 0.95
-"""Share of the target rate that a system must reach for the rate to count as sustained."""
 
 
 class MeasurementOptions(NamedTuple):

@@ -5,9 +5,9 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
+from bench.accounts import LEDGER
 from bench.harness.balances import Ids
 from bench.harness.batches import batch_between, build_commits, build_reserves
-from bench.peers.peer import LEDGER
 from engine.core.formats.records import Words
 
 HOT_ACCOUNT: Final = 0

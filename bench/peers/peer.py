@@ -13,7 +13,6 @@ from bench.harness.balances import Ids
 from bench.harness.usage import ProcessTreeUsage, bytes_on_disk, read_tree_usage
 from engine.core.formats.records import Words
 
-LEDGER: Final = 1
 DEADLINE_S: Final = 60.0
 """Timeout for any response. Exceeding it aborts the run."""
 

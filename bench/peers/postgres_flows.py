@@ -8,7 +8,7 @@ import json
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
-from datetime import UTC, datetime, timedelta
+from datetime import timedelta
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 from uuid import UUID
@@ -21,6 +21,7 @@ from psycopg.conninfo import conninfo_to_dict
 from bench.harness.balances import MISSING, Ids, IntArray
 from bench.harness.flows.ledger import DESCRIPTION, METADATA_KEY, PAGE_ITEMS, FlowLedger, Leg, RequestFailed
 from bench.harness.flows.wallet import PreloadBatch, Wallet
+from engine.formatting import EPOCH
 
 POOL_CONNECTIONS: Final = 16
 REPLAY_S_MAX: Final = 600
@@ -37,7 +38,6 @@ AFTER_PRELOAD: Final = (
 )
 _COPY_HEADER: Final = b"PGCOPY\n\xff\r\n\0" + bytes(8)
 _COPY_TRAILER: Final = b"\xff\xff"
-_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 def _select_page(condition: str, order: str) -> str:
@@ -186,7 +186,7 @@ class _PostgresLedger:
         return int((await self._select(STATEMENTS["balance"], account))[0])
 
     async def read_past_balance(self, account: UUID, time_ns: int) -> int:
-        return int((await self._select(_PAST_BALANCE, account, _EPOCH + timedelta(microseconds=time_ns // 1000)))[0])
+        return int((await self._select(_PAST_BALANCE, account, EPOCH + timedelta(microseconds=time_ns // 1000)))[0])
 
     async def read_amount(self, transfer: UUID) -> int | None:
         amounts = await self._select(STATEMENTS["lookup"], transfer)

@@ -19,15 +19,15 @@ import numpy as np
 import numpy.typing as npt
 import tigerbeetle as tb
 
+from bench.accounts import CODE, LEDGER
 from bench.cluster import stop
 from bench.harness.balances import ACCOUNTS_PER_CALL, Ids
-from bench.peers.peer import DEADLINE_S, LEDGER, BlockingPoster, Call, NotPosted, Poster, Servers
+from bench.peers.peer import DEADLINE_S, BlockingPoster, Call, NotPosted, Poster, Servers
 from engine.core.formats.records import RECORD_BYTES, Kind, Words, extract_kinds
 from operations.common.cluster_file import LOOPBACK, find_free_ports
 
 CLUSTER: Final = 0
 REPLICAS: Final = 3
-CODE: Final = 1
 BATCH_CALLERS_MAX: Final = 32
 """Most callers that each get their own TigerBeetle client. A client has only one request in flight.
 

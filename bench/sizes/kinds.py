@@ -11,6 +11,7 @@ from functools import cached_property, partial
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 
+from bench.accounts import LEDGER
 from postingengine import (
     Account,
     AccountFlag,
@@ -28,7 +29,6 @@ from postingengine.balances import IDS_PER_CALL_MAX
 from postingengine.common.annotations import CHANGES_MAX
 from postingengine.common.rows import BATCH_TRANSFERS_MAX
 
-LEDGER: Final = 1
 HOT_ACCOUNTS: Final = 4
 FUNDS: Final = 10**12
 AMOUNT: Final = 10

@@ -30,6 +30,7 @@ from chaos.judge import CheckResult, Verdict, judge
 from chaos.report.page import render_report_page
 from chaos.report.summary import build_json_report, format_report_lines, summarize_run
 from chaos.workload.runner import RunPlan, RunProgress, run, settle
+from engine.config import PORT_MAX
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.faults import NOT_FOUND
 from operations.common.cluster_reader import AllGroupsServer
@@ -37,7 +38,7 @@ from operations.common.connection import Server
 from operations.common.output import print_json, print_line
 from operations.common.settings_changes import add_ledger
 from operations.common.target import ClusterTarget
-from operations.options.common import PORT_MAX, server_options
+from operations.options.common import server_options
 from postingengine import AsyncClient, Fault
 from postingengine.certificates import Shown
 from postingengine.sending.endpoints import parse_addresses

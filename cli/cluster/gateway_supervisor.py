@@ -10,13 +10,14 @@ from pathlib import Path
 from typing import Final
 
 from cli.cluster.children import SupervisedProcess
-from cli.cluster.supervisor import POLL_INTERVAL_S, Announce, Supervisor
+from cli.cluster.supervisor import POLL_INTERVAL_S, Supervisor
 from engine.config import ClusterConfig, list_listening_addresses, split_address
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.process.new_groups import only_adds_groups
 from engine.rpc.tls.certificates import CONSOLE, certificate_paths
 from operations.common.cluster_file import LOOPBACK
 from operations.local_cluster.hosts import Host
+from operations.local_cluster.kernels import Announce
 from operations.local_cluster.security import find_routers
 from operations.local_cluster.up_state import READY_S_MAX
 

@@ -63,6 +63,7 @@ from operations.common.cluster_reader import ClusterReader
 from operations.common.connection import check_health, wait_until_serving
 from operations.common.credentials import load_operator_credentials
 from operations.local_cluster.hosts import Host
+from operations.local_cluster.kernels import Announce
 from operations.local_cluster.up_state import (
     HALT_FILE,
     READY_S_MAX,
@@ -255,8 +256,6 @@ DESCRIBE_S_MAX: Final = 5.0
 """Timeout for the supervisor's own status requests. It is short because a shutdown waits for them."""
 CONNECT_TIMEOUT_S: Final = 1.0
 """Timeout for checking whether a local process accepts connections."""
-
-Announce = Callable[[str], None]
 
 
 class Supervisor:

@@ -27,7 +27,7 @@ from cli.cluster.supervisor import (
     run_supervisor,
 )
 from engine.access.start_checks import require_own_cluster_id, require_safe_config
-from engine.config import ROUTER_PROCESSES_MAX, ClusterConfig, SecurityConfig, load_config
+from engine.config import PORT_MAX, ROUTER_PROCESSES_MAX, ClusterConfig, SecurityConfig, load_config
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.formatting import escape_for_terminal
 from engine.host.clock_offset import create_offset_file, has_test_clock
@@ -66,7 +66,6 @@ from operations.local_cluster.up_state import (
     write_atomically,
 )
 from operations.options.common import (
-    PORT_MAX,
     config_option,
     folder_option,
     groups_option,

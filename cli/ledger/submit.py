@@ -6,6 +6,7 @@ from typing import Final
 import click
 
 from cli.ledger.accounts import describe_remaining_limit
+from engine.core.bounds import CODE_MAX, TIMEOUT_S_MAX
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.faults import MONEY_MAY_HAVE_MOVED
 from operations.common.account_names import format_typed_id
@@ -13,11 +14,10 @@ from operations.common.account_reads import fetch_account_ledger
 from operations.common.connection import LedgerInfo, Server, format_status, is_permission_denied
 from operations.common.output import print_json, print_note, print_table
 from operations.common.values import format_amount, format_timestamp, id_text, parse_amount
-from operations.options.common import CODE_MAX, ID, TIME, build_transfer_refusal, reporting_bad_value
+from operations.options.common import ID, TIME, build_transfer_refusal, reporting_bad_value
 from postingengine import Fault, Id, Kind, NotFound, Outcome, Result, Transfer, as_id
 from postingengine.common.faults import PERMANENT_CODES
 
-TIMEOUT_S_MAX: Final = (1 << 32) - 1
 BALANCE_COLUMNS: Final = ("debit balance", "credit balance")
 _VERBS: Final = {Kind.RESERVE: "reserved", Kind.ADJUST: "adjusted to", Kind.RELEASE: "released"}
 

@@ -33,6 +33,7 @@ from operations.common.settings_changes import build_incomplete_error
 from operations.common.values import format_timestamp, parse_amount
 from operations.options.common import with_cluster
 from operations.options.owners import OWNER
+from postingengine.common.totals import STATEMENT_LEDGER_SUFFIX
 from postingengine.v1.admin_service_pb2 import (
     ChangeRolesRequest,
     ChangeRolesResponse,
@@ -49,8 +50,6 @@ POLICY_SETTING: Final = "roles"
 """Name of the setting that stores the role policy. The names of the per-caller role settings start with it."""
 _CALLER_SETTING_PREFIX: Final = f"{POLICY_SETTING} of "
 WARNING_NAMES_MAX: Final = 5
-STATEMENT_LEDGER_SUFFIX: Final = "-STATEMENTS"
-"""The end of the code of a ledger in which `match` stores a bank's lines. Such a ledger holds no money."""
 _OVERRIDING_ROLES: Final = {
     Role.ACCOUNTS: "lift the bank's blocks, freezes and limits, and create money with an overdraft: give a tenant the "
     "role manage instead",

@@ -19,7 +19,6 @@ from postingengine.v1.posting_service_pb2 import GetAccountsRequest, GetAccounts
 from postingengine.v1.types_pb2 import Consistency
 
 Keys: TypeAlias = npt.NDArray[np.uint64]
-Mask: TypeAlias = npt.NDArray[np.bool_]
 
 OWNER_SHIFT: Final = 32
 SLOTS_MIN: Final = 1 << 8

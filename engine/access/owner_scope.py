@@ -29,7 +29,7 @@ from google.protobuf.message import Message
 
 from engine.access.authorization import FORCE_FLAGS_MASK, UNLIMITED_AMOUNT, AccessControl, OwnerRights
 from engine.access.grant_advice import build_approval_fault
-from engine.access.owner_directory import OWNER_SHIFT, Keys, Mask, OwnerDirectory
+from engine.access.owner_directory import OWNER_SHIFT, Keys, OwnerDirectory
 from engine.access.reservation_sides import ReadCallers, ReservationSides
 from engine.access.thresholds import AllowedAmounts, Amounts, mask_excess
 from engine.core.conditions import CONDITION_FLAGS
@@ -46,7 +46,7 @@ from engine.core.formats.records import (
     Words,
     extract_kinds,
 )
-from engine.core.formats.words import LOW_32_MASK
+from engine.core.formats.words import LOW_32_MASK, Mask
 from engine.core.outcomes import Outcome
 from engine.core.roles import ALL_LEDGERS, Policy, Role
 from engine.rpc.faults import NOT_FOUND, CallFailed, Fault, Logged, fault_from_status, with_item_index

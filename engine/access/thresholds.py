@@ -12,10 +12,9 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.access.authorization import UNLIMITED_AMOUNT
-from engine.access.owner_directory import Mask
 from engine.core.conditions import mask_conditions
 from engine.core.formats.records import AMOUNT, FLAGS_SHIFT, ID, LAST_WORD, LEDGER, Flag, Kind, Words, extract_kinds
-from engine.core.formats.words import LOW_32_MASK
+from engine.core.formats.words import LOW_32_MASK, Mask
 
 Amounts: TypeAlias = npt.NDArray[np.uint64]
 AllowedAmounts: TypeAlias = dict[int, dict[bytes, int]]

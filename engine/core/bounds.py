@@ -40,4 +40,7 @@ LEDGERS_MAX: Final = 4096
 SLOTS: Final = 4096
 GROUPS_MAX: Final = 1024
 TIMEOUT_S_MAX: Final = (1 << 32) - 1
+ID_BYTES: Final = 16
+CODE_MAX: Final = 0xFFFF
+"""The highest code of an account or a transfer."""
 IDENTITY_BYTES_MAX: Final = 255

@@ -18,12 +18,12 @@ import numpy as np
 import numpy.typing as npt
 from numba import types
 
+from engine.core.bounds import ID_BYTES
 from engine.core.compiler.jit import REQUEST_ROWS_TYPE, entry, helper
 from engine.core.formats.records import Words
 from engine.core.settings import SlotCutover
 
 Groups = npt.NDArray[np.uint16]
-ID_BYTES: Final = 16
 
 
 @helper

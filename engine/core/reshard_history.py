@@ -20,9 +20,9 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.bounds import SLOTS
+from engine.core.bounds import ID_BYTES, SLOTS
 from engine.core.formats.records import CREDIT, DEBIT, Words
-from engine.core.pinned_accounts import ID_BYTES, PinnedAccounts, find_sorted_ids
+from engine.core.pinned_accounts import PinnedAccounts, find_sorted_ids
 from engine.core.placement import compute_account_slots
 from engine.core.settings import Settings, SlotCutover, SlotRange, list_slot_owners
 

@@ -45,7 +45,7 @@ from engine.core.formats.records import (
     extract_flags,
     extract_kinds,
 )
-from engine.core.formats.words import LOW_32_MASK, LOW_64_BITS
+from engine.core.formats.words import LOW_32_MASK, LOW_64_BITS, Mask
 from engine.core.outcomes import Outcome
 
 EXPECTS_TOTAL: Final = int(Flag.KEEP_REST)
@@ -55,8 +55,6 @@ REVERSED_TOTAL_MODULUS: Final = (1 << 32) - 1
 """A REVERSE states its expected total modulo this number, plus 1, because its row has only 32 unused bits."""
 PREVENTING_OUTCOMES: Final = (Outcome.FOLLOWED_MISSING, Outcome.RESERVATION_PREVENTED)
 """The outcomes with which a participant and the coordinator store a prevention."""
-
-Mask = npt.NDArray[np.bool_]
 
 
 class NamedFlag(IntEnum):

@@ -15,13 +15,13 @@ from engine.core.accounts.amounts import BALANCE_MAX, VELOCITY_LIMIT_NAMES, comp
 from engine.core.accounts.controls import NO_CHANGES, ControlChanges, decode_control_changes, with_controls
 from engine.core.accounts.metadata import normalize_account_name
 from engine.core.accounts.velocity_limits import DIGITS_MAX, NO_LIMIT, SHORT_DIGITS_MAX, is_encodable_limit, with_limits
+from engine.core.bounds import CODE_MAX
 from engine.core.formats.record_objects import NO_ID, RECORD_STRUCT, Event, pack, unpack
 from engine.core.formats.records import COUNTER_MODULUS, AccountFlag, Kind, Words
 from engine.core.formats.tagged_settings import BY_OWNER, OWNER, REDACT, AccountSettings
 from engine.core.formats.texts import BlockReasons
 from engine.core.roles import check_owner
 from engine.messages.message_codec import (
-    CODE_MAX,
     UnencodableField,
     encode_flags,
     encode_reference,

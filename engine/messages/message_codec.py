@@ -9,6 +9,7 @@ from typing import Final, TypeAlias
 
 import numpy as np
 
+from engine.core.bounds import CODE_MAX, ID_BYTES
 from engine.core.formats.record_objects import NO_ID, RECORD_STRUCT
 from engine.core.formats.records import RECORD_BYTES, Flag, Kind, Words, as_words
 from engine.core.formats.texts import NO_BLOCK_REASONS, BlockReasons, is_opaque_key
@@ -20,8 +21,6 @@ from postingengine.v1.account_pb2 import Account
 from postingengine.v1.transfer_pb2 import Transfer, TransferFlag
 from postingengine.v1.types_pb2 import Int128
 
-ID_BYTES: Final = 16
-CODE_MAX: Final = 0xFFFF
 KIND_MAX: Final = 0xFF
 _FLAGS_BYTE_MAX: Final = 0xFF
 _RESERVE: Final = int(Kind.RESERVE)

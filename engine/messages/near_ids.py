@@ -12,7 +12,7 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.bounds import SLOTS
+from engine.core.bounds import ID_BYTES, SLOTS
 from engine.core.placement import compute_account_slots
 from engine.core.settings import Settings
 from engine.messages.message_codec import ids_to_words
@@ -20,7 +20,6 @@ from engine.rpc.faults import CallFailed, Reason, invalid
 from postingengine.common.spelling import MisspelledField, parse_id
 from postingengine.v1.posting_service_pb2 import MakeIdsRequest, MakeIdsResponse
 
-ID_BYTES: Final = 16
 IDS_MAX: Final = 1000
 CANDIDATES_PER_ROUND: Final = 8 * SLOTS
 _NS_PER_MS: Final = 10**6

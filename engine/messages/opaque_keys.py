@@ -30,6 +30,7 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
+from engine.core.bounds import ID_BYTES
 from engine.core.formats.records import (
     CREDIT,
     DEBIT,
@@ -41,13 +42,7 @@ from engine.core.formats.records import (
     Words,
     as_words,
 )
-from engine.core.formats.texts import (
-    ID_BYTES,
-    OPAQUE_STEM_BYTES,
-    TextKind,
-    derive_opaque_stem,
-    extract_reference,
-)
+from engine.core.formats.texts import OPAQUE_STEM_BYTES, TextKind, derive_opaque_stem, extract_reference
 from engine.core.outcomes import Outcome, ResultFlag
 from engine.messages.batch import Batch, spread_over_chains
 from engine.messages.responses import Results

@@ -10,6 +10,7 @@ from typing import Final, Literal, Protocol, TypeAlias
 
 import numpy as np
 
+from engine.core.bounds import ID_BYTES
 from engine.core.formats.record_objects import NO_ID
 from engine.core.formats.records import REFERENCE, Words
 from engine.core.formats.texts import (
@@ -52,7 +53,6 @@ Texts: TypeAlias = dict[bytes, bytes]
 See `engine.core.formats.texts` for the encoding.
 """
 NO_TEXTS: Final[Texts] = {}
-ID_BYTES: Final = 16
 BLOCK_FIELDS: Final = ("debit_block", "credit_block")
 UNICODE_FORMS: Final[tuple[Literal["NFC", "NFD"], ...]] = ("NFC", "NFD")
 

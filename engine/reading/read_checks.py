@@ -3,8 +3,8 @@
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
+from engine.core.bounds import ID_BYTES
 from engine.core.roles import check_owner
-from engine.messages.message_codec import ID_BYTES
 from engine.rpc.faults import CallFailed, Fault, Reason, invalid
 from postingengine.common.metadata import contains_pairs
 from postingengine.v1.account_pb2 import AccountAnswer

@@ -9,9 +9,9 @@ import numpy as np
 
 from engine.core.accounts.controls import HAS_BALANCE_MAX, STATUS_WORD
 from engine.core.accounts.velocity_limits import VELOCITY_FLAGS
+from engine.core.bounds import ID_BYTES
 from engine.core.formats.records import FLAGS_WORD, Words
 from engine.messages.batch import require_count
-from engine.messages.message_codec import ID_BYTES
 from engine.rpc.faults import CallFailed, Reason, deadline_passed, invalid
 from engine.service.callers import require_epoch
 from engine.service.pipeline.write import Caller, MustWait

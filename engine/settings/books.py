@@ -33,6 +33,7 @@ from engine.core.books import (
     merge_books,
     plan_books_changes,
 )
+from engine.core.bounds import CODE_MAX
 from engine.core.business_days import DAY_NS, NO_CLOSED_DAY, CalendarState, ClosedDay, decode_days, format_day_ordinal
 from engine.formatting import format_timestamp
 from engine.rpc.faults import CallFailed, Fault, Reason, fault_to_status, invalid, overloaded, refused
@@ -45,7 +46,6 @@ CHART_CODES_MAX: Final = 4096
 CHART_NAME_BYTES_MAX: Final = 256 << 10
 """The limit on all names of a chart together, because the chart must fit in one log record."""
 NAME_CHARACTERS_MAX: Final = 256
-CODE_MAX: Final = 0xFFFF
 _GROUP_OUT_OF_DATE: Final = overloaded(
     "the group is missing the latest chart or lock, or its clock is behind the end of the locked period; repeat the "
     "request to bring it up to date"

@@ -36,7 +36,8 @@ from operations.common.cluster_file import (
 )
 from operations.common.group_sections import write_group
 from operations.common.output import report_progress
-from operations.common.values import NS_PER_US, TIME_NS_MAX, format_timestamp
+from operations.common.values import NS_PER_US, format_timestamp
+from postingengine.common.spelling import TIME_NS_MAX
 from postingengine.v1.admin_service_pb2 import BusinessDays
 
 STANDBY_CONFIG_TEMPLATE: Final = """

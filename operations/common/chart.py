@@ -17,6 +17,7 @@ import msgspec
 from msgspec.structs import asdict, replace
 
 from engine.core.books import NUMBER_CHARACTERS_MAX, AccountType, Chart, ChartCode, CodeDetails, build_chart
+from engine.core.bounds import CODE_MAX
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.host.paths import exists
 from operations.common.connection import Server
@@ -24,7 +25,6 @@ from operations.common.output import print_note
 from postingengine import BookSettings, Fault
 
 CHART_FILE_NAME: Final = "chart.toml"
-CODE_MAX: Final = 0xFFFF
 DISPLAY_TIMEOUT_S: Final = 2.0
 """How long a command that also works during an outage waits for the chart."""
 _EXAMPLE: Final = '100 = { name = "Cash at bank", type = "asset" }'

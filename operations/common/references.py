@@ -1,14 +1,11 @@
 """Parses and formats references, which are the business keys that callers attach to transfers and accounts."""
 
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from engine.messages.texts import MessageWithTexts
 from operations.common.values import id_text
 from postingengine.common.text_rules import fault_in
 from postingengine.common.texts import REFERENCE_BYTES_MAX
-
-TEXT_PREFIX: Final = "text:"
-"""Prefix that marks a reference as text, for text that could also be parsed as an id."""
 
 
 class Reference(NamedTuple):

@@ -14,7 +14,8 @@ from engine.core.business_days import DAY_NS, Calendar, CalendarState
 from engine.rpc.faults import CallFailed
 from engine.settings.days import read_days_message
 from engine.settings.report_days import compute_day_start, find_year_start
-from operations.common.values import TIME_NS_MAX, day_start_ns, format_timestamp
+from operations.common.values import day_start_ns, format_timestamp
+from postingengine.common.spelling import TIME_NS_MAX
 from postingengine.v1.admin_service_pb2 import BusinessCalendar, BusinessDay, BusinessDays, EarlierCalendar
 
 CalendarName: TypeAlias = Literal["utc", "business"]

@@ -11,6 +11,7 @@ from engine.formatting import EARLY_DATE_ORDINAL_MAX, EPOCH, NS_PER_S, NS_PER_US
 from postingengine.common import ids
 from postingengine.common.id_bytes import ID_BYTES
 from postingengine.common.ids import NAMED_PREFIXES
+from postingengine.common.spelling import AMOUNT_MAX, TIME_NS_MAX
 
 ID_MAX: Final = (1 << 128) - 1
 _HEXADECIMAL: Final = re.compile(r"[0-9a-fA-F]{32}")
@@ -53,8 +54,6 @@ def _require_nonzero(value: bytes) -> bytes:
 
 # Exact conversion between decimal amounts and integer minor units.
 
-AMOUNT_MAX: Final = (1 << 127) - 1
-"""The largest total that one side of an account can hold, in minor units."""
 AMOUNT_DIGITS_MAX: Final = len(str(AMOUNT_MAX))
 QUOTED_CHARACTERS_MAX: Final = 50
 
@@ -134,7 +133,6 @@ __all__ = [
     "parse_time",
 ]
 
-TIME_NS_MAX: Final = (1 << 63) - 1
 _NANOSECOND_DIGITS: Final = re.compile(r"[0-9][.,][0-9]{6}([0-9]{1,3})")
 """Finds the seventh to ninth decimal places of a time, which `datetime` drops."""
 

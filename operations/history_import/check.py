@@ -16,6 +16,7 @@ from engine.core.formats.records import LEDGER, RECORD_WORDS, TIMESTAMP, Flag, K
 from engine.core.formats.texts import decode_texts, encode_texts
 from engine.core.outcomes import Outcome
 from engine.core.settings import Settings
+from engine.formatting import NS_PER_S
 from engine.storage.journal.imported_blocks import assign_booking_times, locate_rows
 from operations.common.account_names import format_account
 from operations.common.output import report_progress
@@ -31,7 +32,7 @@ from operations.history_import.rehearsal import Rehearsal
 from operations.history_import.repeats import EARLIER_RUN, RepeatFinder
 from operations.history_import.report import ChangedValueDate, ForcedRow, ImportReport, LedgerTotals
 from operations.history_import.row_texts import RowTextSpool
-from operations.history_import.rows import NS_PER_S, AccountDirectory, EncodedRows
+from operations.history_import.rows import AccountDirectory, EncodedRows
 from operations.history_import.spool import (
     BUFFERED_ITEMS_MAX,
     PARTITIONS,

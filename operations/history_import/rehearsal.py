@@ -13,9 +13,9 @@ from engine.core.formats.records import CREDITS_POSTED, DEBITS_POSTED, Kind, Wor
 from engine.core.ledger_state import LedgerState
 from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX, Outcome
 from engine.core.settings import Settings, SlotRange
+from engine.formatting import NS_PER_S
 from engine.storage.journal.imported_blocks import list_chains, locate_rows
 from operations.history_import.originals import OriginalTable
-from operations.history_import.rows import NS_PER_S
 
 _LIMIT_ADVICE: Final = "check the order of the rows and the account's limit, or pass --allow-overdrafts"
 _OPENING_ADVICE: Final = "that account opens after this row is booked, so correct its opened_at"

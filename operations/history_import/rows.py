@@ -14,6 +14,7 @@ from engine.core.formats.records import AMOUNT, AMOUNT_ALL, RECORD_WORDS, Accoun
 from engine.core.formats.texts import encode_description, encode_reference_text
 from engine.core.roles import check_owner
 from engine.core.settings import Ledger, Settings
+from engine.formatting import NS_PER_S
 from operations.common.chart import ChartOfAccounts
 from operations.common.values import id_text
 from operations.files.csv_tables import SIGN_BY_SIDE
@@ -37,7 +38,6 @@ from postingengine.common.text_rules import fault_in
 from postingengine.common.texts import METADATA_TEXT_KIND, checked
 from postingengine.messages import CODE_MAX
 
-NS_PER_S: Final = 1_000_000_000
 CACHED_ACCOUNTS_MAX: Final = 1 << 18
 _LIMIT_FLAGS: Final = {
     "": 0,

@@ -10,7 +10,7 @@ from typing import Any, Final, cast
 import click
 from click.core import ParameterSource
 
-from engine.config import ROUTERS_MAX, split_address
+from engine.config import PORT_MAX, ROUTERS_MAX, split_address
 from engine.core.outcomes import is_conflict
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.pacing.waits import USUAL_CALLER_TIMEOUT_S
@@ -30,7 +30,6 @@ GROUPS_DEFAULT: Final = 1
 GROUPS_MAX: Final = 64
 """Maximum number of groups in a generated single-machine cluster. Each replica needs two ports."""
 REPLICAS_DEFAULT: Final = 3
-PORT_MAX: Final = 65_535
 FOLDER_DEFAULT: Final = "data"
 SERVER_VARIABLE: Final = "POSTING_ENGINE_SERVER"
 DEADLINE_S_DEFAULT: Final = USUAL_CALLER_TIMEOUT_S
@@ -43,7 +42,6 @@ CREDENTIAL_OPTION_HELP: Final = {
 }
 GRPC_SCHEMES: Final = ("dns:", "ipv4:", "ipv6:", "unix:")
 """Prefixes of addresses in gRPC's own syntax, which are passed to gRPC without validation."""
-CODE_MAX: Final = (1 << 16) - 1
 
 
 class ParsedParamType[Value](click.ParamType[Value]):

@@ -9,11 +9,12 @@ from unicodedata import normalize
 import click
 
 from operations.common.output import add_optional_columns
-from operations.common.references import TEXT_PREFIX, Reference, candidate_references
+from operations.common.references import Reference, candidate_references
 from operations.common.values import parse_id
 from operations.options.common import ParsedParamType
 from postingengine.common.ids import NAME_PREFIX
 from postingengine.common.metadata import metadata_fault
+from postingengine.common.spelling import TEXT_PREFIX
 from postingengine.common.text_rules import fault_in
 from postingengine.common.texts import DESCRIPTION_BYTES_MAX, NAME_BYTES_MAX, REFERENCE_BYTES_MAX
 

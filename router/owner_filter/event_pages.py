@@ -22,6 +22,7 @@ from engine.core.formats.records import (
     as_words,
     extract_kinds,
 )
+from engine.core.formats.words import Indexes
 from engine.rpc.wire.journal import encode_events
 from postingengine.common.wire import view_answer
 from postingengine.v1.event_pb2 import GroupPosition, SubscribeResponse
@@ -41,7 +42,6 @@ _REDACTABLE_FIELDS: Final = frozenset(("texts", "controls", "annotations"))
 _EVENT_SHIFT: Final = np.uint64(2)
 _SIDES_MASK: Final = np.uint64(3)
 _OWNER_MASK: Final = ~np.uint64((1 << OWNER_SHIFT) - 1)
-Indexes = npt.NDArray[np.int64]
 
 
 class _Details(NamedTuple):

@@ -48,7 +48,8 @@ from engine.core.cross_group.plan import chain_starts
 from engine.core.cross_group.runs.request import mask_plain_posts
 from engine.core.cross_group.step_record import Sides
 from engine.core.formats.records import LAST_WORD, LINKED_BIT, Kind, Words, extract_kinds
-from engine.core.routing.batch_dependencies import BLOCKED, BatchDependencies, Integers, Mask
+from engine.core.formats.words import Mask
+from engine.core.routing.batch_dependencies import BLOCKED, BatchDependencies, Integers
 from engine.core.routing.row_copies import mask_undecided
 from engine.core.split.pools import AccountSide
 from engine.rpc.faults import FAILED_PRECONDITION, INVALID_ARGUMENT, CallFailed, Fault, Reason

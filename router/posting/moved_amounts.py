@@ -7,8 +7,8 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
+from engine.core.bounds import ID_BYTES
 from engine.core.formats.records import ID, Words, copy_word_pairs
-from engine.messages.message_codec import ID_BYTES
 from engine.messages.moved_amounts import ItemIndexes, copy_stored_amounts, start_moved_amounts
 from engine.messages.responses import BatchResponse
 from engine.rpc.faults import CallFailed

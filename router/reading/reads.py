@@ -14,7 +14,7 @@ from google.protobuf.message import Message
 from google.rpc.status_pb2 import Status
 
 from engine.config import LimitsConfig
-from engine.messages.message_codec import ID_BYTES
+from engine.core.bounds import ID_BYTES
 from engine.pacing.backoff import Backoff
 from engine.reading.home_records import denies_split, is_complete_account
 from engine.reading.large_responses import append_with_yields

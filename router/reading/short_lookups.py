@@ -20,7 +20,7 @@ from collections.abc import Callable, Container
 from functools import partial
 from typing import Final
 
-from engine.messages.message_codec import ID_BYTES
+from engine.core.bounds import ID_BYTES
 from engine.reading.home_records import find_named_coordinator, is_final_lookup
 from engine.rpc.faults import Fault, Reason, invalid
 from engine.rpc.read_batches.queue import Read, ReadResult

@@ -12,10 +12,10 @@ from itertools import compress
 from typing import Final
 
 from engine.config import LimitsConfig
+from engine.core.bounds import ID_BYTES
 from engine.core.formats.records import AccountFlag
 from engine.core.outcomes import Outcome
 from engine.core.split.buckets import AccountPresence, BucketReport, is_internal_id
-from engine.messages.message_codec import ID_BYTES
 from engine.peer.v1.peer_service_pb2 import MergeBucketsRequest, MergeBucketsResponse
 from engine.rpc import faults
 from engine.rpc.faults import CallFailed, Fault, Reason, outcome_unknown

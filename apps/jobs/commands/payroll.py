@@ -13,6 +13,7 @@ from apps.jobs.payroll_mapping import PayrollMapping, read_payroll_mapping
 from apps.jobs.runs.client import translate_job_errors
 from apps.jobs.runs.payroll import PayrollRun, pay_payroll, preview_payroll, read_payroll_file
 from apps.jobs.transfers import Job
+from engine.core.bounds import CODE_MAX
 from engine.host.paths import exists
 from operations.common.account_reads import fetch_account_ledger, fetch_tenant
 from operations.common.connection import Server
@@ -20,7 +21,7 @@ from operations.common.output import print_note
 from operations.common.values import parse_id
 from operations.files.amounts import DECIMAL_SEPARATORS, AccountCurrency
 from operations.files.csv_tables import CsvDialect
-from operations.options.common import CODE_MAX, ID, with_router
+from operations.options.common import ID, with_router
 from operations.options.tables import null_option, quotes_option, sheet_option
 from operations.options.texts import description_option
 

@@ -15,13 +15,14 @@ from apps.jobs.runs.reversal import (
     predict_reversals,
     reverse_payments,
 )
+from engine.core.bounds import CODE_MAX
 from engine.exit_codes import EngineStopped, ExitCode
 from operations.common.connection import LedgerInfo, Server
 from operations.common.output import json_option, print_json, print_line, print_table, report_progress
 from operations.common.references import Reference
 from operations.common.report_calendar import CalendarName
 from operations.common.values import format_amount, id_text, parse_amount
-from operations.options.common import CODE_MAX, ID, reporting_bad_value, with_server
+from operations.options.common import ID, reporting_bad_value, with_server
 from operations.options.dates import PERIOD_BOUND, DateOptions, calendar_option
 from operations.options.texts import build_metadata_option, description_option, search_reference_option
 from postingengine import Flag

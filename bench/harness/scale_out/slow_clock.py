@@ -14,9 +14,10 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
+from engine.formatting import NS_PER_S
+
 SOURCE: Final = Path(__file__).with_suffix(".c")
 COMPILE_S_MAX: Final = 60.0
-NS_PER_S: Final = 10**9
 _HEADER: Final = struct.Struct("qq")
 _PERIOD: Final = struct.Struct("qqqd")
 """The parts of `struct control`: one header, and then two periods."""

@@ -28,7 +28,7 @@ from engine.core.formats.records import (
     AccountFlag,
     Words,
 )
-from engine.core.formats.words import LOW_16_MASK, LOW_32_MASK, SHIFT_16, SHIFT_32
+from engine.core.formats.words import LOW_16_MASK, LOW_32_MASK, SHIFT_16, SHIFT_32, Mask
 from engine.core.kernel.reservations import ROWS
 from engine.core.ledger_state import LedgerState
 from engine.core.pinned_accounts import unpack_ids
@@ -36,7 +36,6 @@ from engine.core.reshard_history import INTERNAL_ID_PREFIX, MovedAccounts
 from engine.core.routing.id_tables import hash_ids
 from engine.core.settings import SlotCutover
 
-Mask = npt.NDArray[np.bool_]
 Rows = npt.NDArray[np.int64]
 
 _COUNTERS: Final = slice(2, 10)

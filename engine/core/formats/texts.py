@@ -41,11 +41,11 @@ from typing import Final, NamedTuple, TypeAlias
 import numpy as np
 import numpy.typing as npt
 
+from engine.core.bounds import ID_BYTES
 from engine.core.formats.record_objects import NO_ID
 from engine.core.formats.records import REFERENCE, Words
 
 _TEXT_HEADER: Final = struct.Struct("<16sH")
-ID_BYTES: Final = 16
 REDACTED_TEXT: Final = "(redacted)"
 OPAQUE_MARK: Final = bytes.fromhex("8e5aa73cd1")
 """It makes an opaque key a version 8 UUID too. Callers cannot use a reference that has it in the same place."""

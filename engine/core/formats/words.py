@@ -1,11 +1,15 @@
-"""The masks and shifts that pack small fields into 64-bit words.
+"""The masks and shifts that pack small fields into 64-bit words, and the types that select rows.
 
-They are NumPy scalars, because Numba converts the combination of a u64 and a Python int to a float.
+The masks and shifts are NumPy scalars, because Numba converts the combination of a u64 and a Python int to a float.
 """
 
-from typing import Final
+from typing import Final, TypeAlias
 
 import numpy as np
+import numpy.typing as npt
+
+Mask: TypeAlias = npt.NDArray[np.bool_]
+Indexes: TypeAlias = npt.NDArray[np.int64]
 
 BYTE_MASK: Final = np.uint64(0xFF)
 LOW_16_MASK: Final = np.uint64(0xFFFF)

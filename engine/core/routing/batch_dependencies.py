@@ -40,11 +40,11 @@ from engine.core.formats.records import (
     Kind,
     Words,
 )
+from engine.core.formats.words import Mask
 from engine.core.kernel.stored_records import is_condition
 from engine.core.placement import hash_id
 
 Integers = npt.NDArray[np.int64]
-Mask = npt.NDArray[np.bool_]
 Amounts = npt.NDArray[np.float64]
 
 FUNDS: Final = 0

@@ -3,19 +3,17 @@
 from typing import Final
 
 import numpy as np
-import numpy.typing as npt
 from numba import types
 
 from engine.core.compiler.jit import REQUEST_ROWS_TYPE, entry, helper
 from engine.core.cross_group.step_record import Sides
 from engine.core.formats.records import CREDIT, DEBIT, Words
+from engine.core.formats.words import Mask
 from engine.core.kernel.arrays import U64_NUMBER, U64_TYPE, WORDS_TYPE, U64Array
 from engine.core.kernel.u128 import ALL_ONES, U64, ZERO
 from engine.core.placement import hash_id
 from engine.core.reshard_history import INTERNAL_ID_PREFIX
 from engine.core.routing.batch_routing import find_chain_end
-
-Mask = npt.NDArray[np.bool_]
 
 FILTER_BITS: Final = 16
 FILTER_SHIFT: Final = np.uint64(64 - FILTER_BITS)

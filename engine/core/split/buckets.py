@@ -73,8 +73,8 @@ _SPENDABLE_SIGNS: Final = {
 }
 """The sign with which each of the ten amounts of a `BUCKET_STATE` counts toward the spendable amount, by limit."""
 _BUCKET: Final = np.uint64(AccountFlag.BUCKET << 16)
-_PARTNER_SHIFT: Final = np.uint64(32)
-_GROUP_SHIFT: Final = np.uint64(48)
+PARTNER_SHIFT: Final = np.uint64(32)
+GROUP_SHIFT: Final = np.uint64(48)
 
 
 class AccountPresence(IntEnum):
@@ -189,9 +189,9 @@ def read_states_at(accounts: Words, group: int, rows: npt.NDArray[np.int64]) -> 
     is_split = (heads[:, FLAGS_WORD] & _BUCKET) != 0
     presence = np.where(is_split, np.uint64(AccountPresence.BUCKET), np.uint64(AccountPresence.ACCOUNT))
     words[:, 0:2], words[:, 4] = heads[:, ID : ID + 2], heads[:, LEDGER_WORD]
-    words[:, 5] = heads[:, FLAGS_WORD] & LOW_32_MASK | presence << _PARTNER_SHIFT | np.uint64(group) << _GROUP_SHIFT
+    words[:, 5] = heads[:, FLAGS_WORD] & LOW_32_MASK | presence << PARTNER_SHIFT | np.uint64(group) << GROUP_SHIFT
     words[:, 7:9], words[:, 11:19] = heads[:, OVERDRAFT : OVERDRAFT + 2], heads[:, DEBITS_POSTED : CREDITS_RESERVED + 2]
-    shares = accounts[(heads[is_split, FLAGS_WORD] >> _PARTNER_SHIFT).astype(np.int64) - 1]
+    shares = accounts[(heads[is_split, FLAGS_WORD] >> PARTNER_SHIFT).astype(np.int64) - 1]
     words[is_split, 2:4], words[is_split, 6], words[is_split, 9:11] = (
         shares[:, ID : ID + 2],
         shares[:, CREATION_POSITION],

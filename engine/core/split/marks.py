@@ -18,6 +18,7 @@ integers of 24 bytes each in the order of the fields of `AccountMark`.
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
+from engine.core.bounds import ID_BYTES
 from engine.core.split.pools import (
     AccountSide,
     BucketBalances,
@@ -30,7 +31,6 @@ from engine.core.split.pools import (
 )
 
 MARK_BYTES: Final = 192
-_ID_BYTES: Final = 16
 _INTEGER_BYTES: Final = 24
 _INTEGERS_OFFSET: Final = 24
 
@@ -106,6 +106,4 @@ def _decode_mark(data: bytes) -> AccountMark:
         int.from_bytes(data[offset : offset + _INTEGER_BYTES], "little", signed=True)
         for offset in range(_INTEGERS_OFFSET, MARK_BYTES, _INTEGER_BYTES)
     )
-    return AccountMark(
-        data[:_ID_BYTES], bool(data[_ID_BYTES]), numbers[: len(AccountSide)], numbers[len(AccountSide) :]
-    )
+    return AccountMark(data[:ID_BYTES], bool(data[ID_BYTES]), numbers[: len(AccountSide)], numbers[len(AccountSide) :])

@@ -13,6 +13,7 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.apply.batch_io import ReservationEnd
+from engine.core.bounds import ID_BYTES
 from engine.core.compiler.jit import entry, helper, outlined
 from engine.core.formats.records import (
     CREDIT,
@@ -50,7 +51,7 @@ from engine.core.formats.status_columns import (
     RESERVATION_END,
     REVERSED,
 )
-from engine.core.formats.texts import ID_BYTES, TextKind, extract_reference, find_text_keys
+from engine.core.formats.texts import TextKind, extract_reference, find_text_keys
 from engine.core.kernel.scheme_options import NAMED_EXPECTATION, extract_named_flags, has_two_totals
 from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX
 from engine.rpc.wire.fields import encode_field_header

@@ -12,9 +12,10 @@ from blake3 import blake3
 
 from engine.access.callers import require_annotatable
 from engine.core.annotations import BANK, CONFLICT, AnnotationState, Change, ChangeOutcome, IdBinding, Receipt, Target
+from engine.core.bounds import ID_BYTES
 from engine.core.formats.annotation_pairs import has_random_term, is_sealed
 from engine.core.formats.status_columns import OUTCOME
-from engine.core.formats.texts import ID_BYTES, TextKind, find_text_keys, is_opaque_key
+from engine.core.formats.texts import TextKind, find_text_keys, is_opaque_key
 from engine.core.outcomes import took_effect
 from engine.core.settings import list_slot_owners
 from engine.messages.annotations import build_unknown_transfer_fault, require_valid_changes

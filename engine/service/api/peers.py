@@ -7,8 +7,8 @@ from typing import Final
 import msgspec
 import numpy as np
 
+from engine.core.bounds import ID_BYTES
 from engine.core.formats.records import RECORD_BYTES
-from engine.core.formats.texts import ID_BYTES
 from engine.messages.batch import clamp_attempt
 from engine.messages.opaque_keys import LOOKUP_IDS_MAX
 from engine.messages.texts import read_texts

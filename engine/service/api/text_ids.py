@@ -6,7 +6,8 @@ No request by that name would find the account. A retry of such an account's sto
 from collections.abc import Sequence
 from typing import Final
 
-from engine.messages.message_codec import ID_BYTES, ids_to_words
+from engine.core.bounds import ID_BYTES
+from engine.messages.message_codec import ids_to_words
 from engine.rpc.faults import Fault, Reason, invalid
 from engine.service.replica import Replica
 from postingengine.common.ids import NAMED_PREFIXES

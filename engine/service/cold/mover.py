@@ -42,6 +42,7 @@ from engine.storage.cold.moves import (
     plan_missing_checks,
 )
 from engine.storage.cold.records import AddObject
+from engine.storage.folder import VIEWS_FOLDER
 from engine.storage.store import Store
 from engine.storage.views.indexer import PackedRun, ViewsIndexer
 from engine.storage.views.views import Views
@@ -57,7 +58,6 @@ THAWED_LIFETIME_S: Final = 60.0
 SCRUB_INTERVAL_S: Final = 30.0
 """Interval at which a replica reads one random chunk, so that an outage or damage is found before a caller needs it."""
 PROBE_TEXT: Final = b"A replica wrote this object to test its access to cold storage.\n"
-VIEWS_FOLDER: Final = "views"
 
 
 class HistoryMover:

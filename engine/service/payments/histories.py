@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
-from engine.core.formats.texts import ID_BYTES
+from engine.core.bounds import ID_BYTES
 from engine.messages.message_codec import ids_to_words
 from engine.payments.group_messages import ReadPayment
 from engine.payments.history import History, HistoryBuilder

@@ -19,6 +19,7 @@ import numpy.typing as npt
 
 from engine.core.accounts.metadata import NO_METADATA, AccountMetadata, normalize_account_name
 from engine.core.accounts.name_pattern import NamePattern
+from engine.core.bounds import ID_BYTES
 from engine.core.formats.records import (
     CREATION_POSITION,
     FLAGS_WORD,
@@ -35,7 +36,7 @@ from engine.core.formats.records import (
 from engine.core.formats.words import LOW_16_MASK, LOW_32_MASK
 from engine.core.kernel.u128 import ALL_ONES
 from engine.core.ledger_state import LedgerState
-from engine.messages.message_codec import ID_BYTES, ids_to_words
+from engine.messages.message_codec import ids_to_words
 from engine.messages.texts import parse_metadata_filter, resolve_search_reference
 from engine.reading.page_tokens import (
     invalid_token_error,

@@ -18,13 +18,14 @@ import numpy.typing as npt
 from engine.core.accounts import velocity_limits
 from engine.core.accounts.controls import CONTROLLED_FLAG, decode_control_row
 from engine.core.accounts.limit_zones import BUSINESS_DAYS
+from engine.core.bounds import ID_BYTES
 from engine.core.formats.records import ACCOUNT_DTYPE, COUNTER_MODULUS, DEBITS_RESERVED, REFERENCE, Words
 from engine.core.formats.texts import decode_pairs, may_have_text
 from engine.core.ledger_state import LedgerState, find_velocity_rows
 from engine.core.split.buckets import is_share_id
 from engine.core.split.pools import AccountCounters
 from engine.messages.batch import require_count
-from engine.messages.message_codec import ID_BYTES, ids_to_words
+from engine.messages.message_codec import ids_to_words
 from engine.messages.texts import expand_texts
 from engine.reading.large_responses import MESSAGES_PER_YIELD
 from engine.rpc.faults import (

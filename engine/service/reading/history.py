@@ -12,6 +12,7 @@ from typing import Final, NamedTuple, cast
 
 import numpy as np
 
+from engine.core.bounds import ID_BYTES
 from engine.core.cross_group.states import Step
 from engine.core.formats.log_record import read_callers
 from engine.core.formats.record_objects import Event, unpack
@@ -28,7 +29,7 @@ from engine.core.formats.records import (
 )
 from engine.core.outcomes import Outcome, took_effect
 from engine.core.scheme_options import extract_named_flags, split_totals
-from engine.messages.message_codec import ID_BYTES, ids_to_words
+from engine.messages.message_codec import ids_to_words
 from engine.reading.read_checks import require_transfer_id
 from engine.rpc.faults import CallFailed, fault_from_status
 from engine.service.reading.annotations import list_revisions

@@ -3,8 +3,9 @@
 from functools import partial
 from typing import Final
 
+from engine.core.bounds import ID_BYTES
 from engine.core.formats.record_objects import NO_ID
-from engine.messages.message_codec import ID_BYTES, ids_to_words
+from engine.messages.message_codec import ids_to_words
 from engine.rpc.faults import CallFailed, Reason, invalid
 from engine.rpc.wire.balances import encode_past_balances
 from engine.service.reading.finality import Attempt, FinalAccounts

@@ -6,11 +6,11 @@ import numpy as np
 
 from engine.core.accounts import velocity_limits
 from engine.core.accounts.controls import CONTROLLED_FLAG
+from engine.core.bounds import ID_BYTES
 from engine.core.compiler.direct_calls import skip_type_checks
 from engine.core.formats.records import FLAGS_WORD, AccountFlag
 from engine.core.kernel.arrays import REMOTE_DEADLINE_COUNT
 from engine.core.kernel.tables import find_local_accounts
-from engine.messages.message_codec import ID_BYTES
 from engine.rpc.wire.accounts import encode_plain_account
 from engine.service.reading.accounts import BATCH_IDS_MAX
 from engine.service.reading.atomic_reads import find_undecided

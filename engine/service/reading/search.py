@@ -8,7 +8,7 @@ from typing import Final
 
 import numpy as np
 
-from engine.core.bounds import IDENTITY_BYTES_MAX
+from engine.core.bounds import CODE_MAX, ID_BYTES, IDENTITY_BYTES_MAX
 from engine.core.formats.record_objects import NO_ID
 from engine.core.formats.records import (
     LEDGER_WORD,
@@ -17,7 +17,7 @@ from engine.core.formats.records import (
 )
 from engine.core.formats.words import LOW_32_MASK
 from engine.core.ledger_state import LedgerState
-from engine.messages.message_codec import ID_BYTES, ids_to_words
+from engine.messages.message_codec import ids_to_words
 from engine.messages.texts import parse_metadata_filter
 from engine.reading.page_tokens import invalid_token_error, read_token, resolve_page_size
 from engine.reading.read_checks import require_search_filter
@@ -40,7 +40,6 @@ from postingengine.v1.statement_pb2 import EntrySide
 from postingengine.v1.transfer_pb2 import TransferFlag
 
 CODES_MAX: Final = 1024
-CODE_MAX: Final = 0xFFFF
 _SIDES: Final = frozenset(EntrySide.values())
 _FLAGS: Final = frozenset(TransferFlag.values()) - {TransferFlag.TRANSFER_FLAG_UNSPECIFIED}
 NO_ACCOUNT_MESSAGE: Final = "the search filters side and open_holds require an account: name one"

@@ -21,15 +21,13 @@ from engine.core.accounts.controls import (
     find_controlled_accounts,
 )
 from engine.core.formats.records import ACCOUNT_DTYPE, CREDITS_POSTED, DEBITS_POSTED, AccountFlag, Words
-from engine.core.formats.words import LOW_64_BITS
+from engine.core.formats.words import LOW_64_BITS, Mask
 from engine.core.ledger_state import LedgerState
 from engine.reading.state_filter import BALANCE_MAX, BALANCE_MIN, StateFilter
 from postingengine.v1.finding_pb2 import AccountStatus
 
 ROWS_PER_JOB: Final = 1 << 12
 """Number of rows that one job on the apply thread examines, while payments wait."""
-
-Mask = npt.NDArray[np.bool_]
 
 
 def match_states(ledger_state: LedgerState, part: slice, wanted: StateFilter) -> Mask:

@@ -13,11 +13,11 @@ from pathlib import Path
 from typing import Final
 from uuid import UUID
 
+from engine.core.bounds import ID_BYTES
 from engine.core.formats.record_objects import NO_ID
 from engine.exit_codes import EngineStopped, JournalDamaged
 from engine.formatting import NS_PER_S
 from engine.host.threads import count_disk_reads
-from engine.messages.message_codec import ID_BYTES
 from engine.rpc.faults import (
     NOT_FOUND,
     CallFailed,

@@ -33,13 +33,11 @@ from engine.core.formats.records import (
     extract_kinds,
     find_adjustments,
 )
-from engine.core.formats.words import SHIFT_32
+from engine.core.formats.words import SHIFT_32, Mask
 from engine.core.kernel.accounts import BUCKET, CREDIT_LIMITED, DEBIT_LIMITED, FROZEN, PAUSED
 from engine.core.kernel.controls import BUCKET_BLOCK_SHIFT, BUCKET_BLOCKS
 from engine.core.ledger_state import LedgerState
 from engine.core.scheme_options import UP_TO_AVAILABLE, mask_forced_commits
-
-Mask = npt.NDArray[np.bool_]
 
 _BALANCING_FLAGS: Final = np.array([Flag.BALANCING_DEBIT, Flag.BALANCING_CREDIT], np.uint64)
 _REMAINDER_FLAG: Final = np.uint64(128)

@@ -10,6 +10,7 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 
 from engine.commit_driver.steps import ANY_PLACEMENT, StepRequestOptions, send_steps
+from engine.core.bounds import ID_BYTES
 from engine.core.cross_group.driver import next_steps
 from engine.core.cross_group.plan import LegGroups, PlannedTransaction, TransactionPlan, build_transaction
 from engine.core.cross_group.states import StepCommand, TransactionState, took_effect
@@ -21,7 +22,6 @@ from engine.core.split.buckets import AccountPresence, BucketReport, parse_bucke
 from engine.core.split.pools import AccountSide, BucketBalances
 from engine.formatting import NS_PER_S
 from engine.host.shared_tasks import start_shared_task
-from engine.messages.message_codec import ID_BYTES
 from engine.pacing.backoff import Backoff
 from engine.peer.v1.peer_service_pb2 import MakeBucketsRequest, ReadBucketsRequest, ReadBucketsResponse
 from engine.rpc.faults import CallFailed, deadline_passed

@@ -10,6 +10,7 @@ import numpy as np
 
 from engine.core.bounds import RECALL_ACCOUNTS_MAX
 from engine.core.formats.records import FLAGS_SHIFT, LAST_WORD, AccountFlag, Flag, Kind, Words
+from engine.core.formats.words import Mask
 from engine.core.split.bucket_scan import may_balance_or_force_bucket
 from engine.core.split.buckets import mask_debts
 from engine.core.split.marks import decode_marks
@@ -17,7 +18,7 @@ from engine.peer.v1.peer_service_pb2 import ReadBucketsRequest
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason, outcome_unknown, unavailable
 from engine.service.bucket_scanner import BucketScanner
 from engine.service.pipeline.write import add_to_scope
-from engine.service.recall.needs import BucketUse, Mask, Need, Needs
+from engine.service.recall.needs import BucketUse, Need, Needs
 from engine.service.recall.pauses import build_unpaused_fault, read_local_states
 from engine.service.recall.peers import REQUEST_S_MAX, BucketPeers, Connections
 from engine.service.recall.rounds import Rounds

@@ -4,14 +4,12 @@ from fractions import Fraction
 
 import msgspec
 import numpy as np
-import numpy.typing as npt
 
 from engine.config import count_share
 from engine.core.apply.cutover import list_split_accounts
+from engine.core.formats.words import Mask
 from engine.core.ledger_state import LedgerState
 from engine.core.settings import SlotCutover, list_slot_owners
-
-Mask = npt.NDArray[np.bool_]
 
 
 def plan_cutover(ledger_state: LedgerState, group: int, share: Fraction) -> SlotCutover:

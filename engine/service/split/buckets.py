@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from engine.core.accounts.controls import COPIED_BLOCK_FLAGS
 from engine.core.apply.batch_io import NO_POSITION
-from engine.core.bounds import BATCH_TRANSFERS_MAX
+from engine.core.bounds import BATCH_TRANSFERS_MAX, ID_BYTES
 from engine.core.cross_group.kernel.open_transactions import PLAN
 from engine.core.cross_group.states import Step
 from engine.core.formats.records import (
@@ -42,6 +42,8 @@ from engine.core.split.bucket_digests import compute_digests, find_sections, has
 from engine.core.split.buckets import (
     BUCKET_COPIED_FLAGS,
     BUCKET_STATE,
+    GROUP_SHIFT,
+    PARTNER_SHIFT,
     PAUSING_FLAG,
     AccountPresence,
     add_balance_maxima,
@@ -51,7 +53,6 @@ from engine.core.split.buckets import (
 from engine.core.split.pools import UNDECIDED_UNKNOWN, AccountSide, limited_side, plan_moves_to_home, reserved_in_bucket
 from engine.core.value_counts import count_distinct_values
 from engine.messages.batch import require_count, spread_over_chains
-from engine.messages.message_codec import ID_BYTES
 from engine.messages.responses import BatchResponse, Results
 from engine.peer.v1.peer_service_pb2 import MergeBucketsResponse, ReadBucketsRequest, ReadBucketsResponse
 from engine.rpc.faults import (
@@ -77,8 +78,6 @@ BUCKETS_PAGE_MAX: Final = 4096
 ACCOUNTS_PER_SCAN: Final = 1 << 18
 """Number of accounts scanned per apply-thread job, which takes a few milliseconds."""
 _STATE_WORDS: Final = BUCKET_STATE.itemsize // 8
-_PARTNER_SHIFT: Final = np.uint64(32)
-_GROUP_SHIFT: Final = np.uint64(48)
 _SHARE: Final = np.uint64(AccountFlag.SHARE << 16)
 _BALANCE_LIMIT_FLAGS: Final = AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS | AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS
 _UNUSED_FIELDS: Final = ("amount_low", "amount_high", "effective_at", "timestamp", "outcome", "leg")
@@ -117,7 +116,7 @@ class BucketIndex:
         rows = ledger_state.account_rows()
         chunk = rows[self._scanned_count : self._scanned_count + ACCOUNTS_PER_SCAN]
         if len(shares := chunk[chunk[:, FLAGS_WORD] & _SHARE != 0]):
-            heads = (shares[:, FLAGS_WORD] >> _PARTNER_SHIFT).astype(np.int64) - 1
+            heads = (shares[:, FLAGS_WORD] >> PARTNER_SHIFT).astype(np.int64) - 1
             # Only a bucket's first share counts. A new group creates second shares, which all have the same epoch.
             first = np.sort(np.unique(heads, return_index=True)[1])
             first = first[~np.isin(heads[first], self._heads)]
@@ -334,7 +333,7 @@ def _find_chains_with_moves(replica: Replica, account_rows: npt.NDArray[np.int64
     """
     tables = replica.machine.ledger_state.tables
     flags = tables.accounts[account_rows, FLAGS_WORD]
-    share_rows = (flags[flags & BUCKET != 0] >> _PARTNER_SHIFT).astype(np.int64) - 1
+    share_rows = (flags[flags & BUCKET != 0] >> PARTNER_SHIFT).astype(np.int64) - 1
     transactions = replica.machine.open_queries.find_transactions_on(share_rows)
     chains: OpenReferences = transactions[tables.transactions[transactions[:, 0], PLAN] & LOW_16_MASK > 1]
     return chains
@@ -411,8 +410,8 @@ def read_bucket_states(ledger_state: LedgerState, ids: Words) -> npt.NDArray[np.
     account_indexes = ledger_state.locate_accounts(ids)
     words = np.zeros((len(ids), _STATE_WORDS), np.uint64)
     words[:, 0:2] = ids
-    words[:, 5] = np.uint64(ledger_state.group) << _GROUP_SHIFT
-    words[ids[:, 0] == ALL_ONES, 5] |= np.uint64(AccountPresence.INTERNAL) << _PARTNER_SHIFT
+    words[:, 5] = np.uint64(ledger_state.group) << GROUP_SHIFT
+    words[ids[:, 0] == ALL_ONES, 5] |= np.uint64(AccountPresence.INTERNAL) << PARTNER_SHIFT
     local_items = np.flatnonzero(account_indexes >= 0)
     local_states = read_states_at(ledger_state.account_rows(), ledger_state.group, account_indexes[local_items])
     add_balance_maxima(local_states, ledger_state.tables.controls[account_indexes[local_items]])

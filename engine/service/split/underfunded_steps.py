@@ -15,7 +15,6 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 import numpy as np
-import numpy.typing as npt
 from msgspec.structs import replace
 
 from engine.core.cross_group.states import Step
@@ -29,6 +28,7 @@ from engine.core.cross_group.step_responses import (
     merge_responses,
     split_step_responses,
 )
+from engine.core.formats.words import Mask
 from engine.core.split.buckets import is_share_id
 from engine.rpc.faults import CallFailed, Reason
 from engine.service.in_doubt.resolver import accounts_in_doubt, build_step_keys
@@ -39,8 +39,6 @@ from engine.service.recall.needs import BucketUse
 from engine.service.recall.recalls import EXTENSION_S
 from engine.service.recall.waits import RecallWait
 from engine.service.replica import Replica
-
-Mask = npt.NDArray[np.bool_]
 
 STEP_WAIT_S_MAX: Final = 0.25
 """How long a request waits for the recall of its underfunded steps."""

@@ -12,6 +12,7 @@ import math
 from collections.abc import Collection
 from typing import Final, NamedTuple
 
+from engine.core.bounds import ID_BYTES
 from engine.core.cursor_bindings import BINDING_CHARACTERS_MAX, describe_mismatch
 from engine.core.format_pin import is_pin
 from engine.core.formats.log_record import FORMAT_VERSION, PAYMENT_RULES, TENANT_RULES
@@ -29,7 +30,6 @@ from engine.core.settings_change import (
     find_cursor_index,
     list_shared_cursors,
 )
-from engine.messages.message_codec import ID_BYTES
 from engine.rpc.faults import (
     FAILED_PRECONDITION,
     CallFailed,

@@ -16,11 +16,11 @@ from typing import Final, NamedTuple
 
 from engine.core.accounts.amounts import VELOCITY_LIMIT_NAMES
 from engine.core.accounts.velocity_limits import sets_controls
+from engine.core.bounds import ID_BYTES
 from engine.core.formats.records import LAST_WORD, Kind, as_words, extract_kinds
 from engine.core.formats.tagged_settings import NO_SETTINGS
 from engine.core.formats.texts import NO_BLOCK_REASONS, ResolvedReference
 from engine.messages.account_codec import build_control_changes, decode_command_settings, write_settings
-from engine.messages.message_codec import ID_BYTES
 from engine.reading.redacted_texts import hide_account_texts
 from engine.reading.subscriptions import PROGRESS_MARK_INTERVAL_S
 from engine.rpc.faults import CallFailed, Fault, Reason, invalid, unavailable

@@ -51,6 +51,7 @@ from engine.core.accounts.metadata import (
     list_labels,
 )
 from engine.core.accounts.name_pattern import NamePattern
+from engine.core.bounds import ID_BYTES
 from engine.core.formats.log_record import RecordKind, read_record_kind
 from engine.core.formats.records import LAST_WORD, Words, extract_outcomes
 from engine.core.formats.tagged_settings import REDACT, decode_settings_payload, decode_tagged_settings
@@ -66,7 +67,6 @@ from engine.storage.journal.rows import PackedBlock
 from engine.storage.journal.texts import StoredTexts
 
 DATABASE: Final = b"beside"
-ID_BYTES: Final = 16
 _BY_ID: Final = b"i"
 NAME_KEYS_PER_PAGE_MAX: Final = 1 << 16
 """Maximum number of index keys read for one page of a search by account name.

@@ -29,6 +29,7 @@ import xxhash
 
 from engine.core.accounts.controls import NO_CHANGES, ControlChanges, decode_control_changes, find_control_commands
 from engine.core.accounts.metadata import SEALED_PREFIX
+from engine.core.bounds import ID_BYTES
 from engine.core.code_sets import is_one_of
 from engine.core.formats.record_objects import unpack
 from engine.core.formats.records import DEBIT, ID, KIND_BYTE, LAST_WORD, Kind, Words, extract_kinds, extract_outcomes
@@ -48,7 +49,6 @@ from engine.storage.erasure.sealing import SEALED_KIND, fill_outline
 from engine.storage.jit import LAST_EFFECTIVE_OUTCOME
 from engine.storage.journal.texts import StoredTexts
 
-ID_BYTES: Final = 16
 INDEX_SEEKS_PER_PAGE_MAX: Final = 1 << 16
 """Approximate limit on the index lookups for one page of a search, which bounds a search for pairs that rarely meet."""
 _BY_ID: Final = b"t"

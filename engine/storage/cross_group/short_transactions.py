@@ -28,14 +28,12 @@ from engine.core.formats.records import (
     as_records,
     as_words,
 )
+from engine.core.formats.words import Indexes, Mask
 from engine.core.outcomes import Outcome
 from engine.storage.cross_group.transaction_states import TransactionStateReader
 from engine.storage.journal.journal import Journal
 from engine.storage.journal.rows import StoredRows
 from engine.storage.journal.step_rows import FIRST_STEPS, StepRows
-
-Indexes = npt.NDArray[np.int64]
-Mask = npt.NDArray[np.bool_]
 
 _FIRST_OR_LOCAL: Final = (Step.NONE, *FIRST_STEPS)
 _TRANSFER_KINDS: Final = tuple(CALLER_TRANSFER_KINDS)

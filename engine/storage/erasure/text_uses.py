@@ -47,8 +47,9 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.annotations import TRANSFER_KEY_BYTES, Target
+from engine.core.bounds import ID_BYTES
 from engine.core.formats.records import REFERENCE, Words
-from engine.core.formats.texts import ID_BYTES, OPAQUE_STEM_BYTES, derive_opaque_stem, is_opaque_key, may_have_texts
+from engine.core.formats.texts import OPAQUE_STEM_BYTES, derive_opaque_stem, is_opaque_key, may_have_texts
 from engine.formatting import NS_PER_S
 from engine.storage.environment import open_optional_database, read_prefixed_items, write_transaction
 from engine.storage.erasure.key_file import KeyFile

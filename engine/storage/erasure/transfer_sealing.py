@@ -29,10 +29,10 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
+from engine.core.bounds import ID_BYTES
 from engine.core.formats.record_objects import NO_ID
 from engine.core.formats.texts import (
     FIRST_METADATA_KIND,
-    ID_BYTES,
     TextKind,
     encode_description,
     extract_encoded_pairs,

@@ -49,8 +49,8 @@ from engine.storage.erasure.transfer_sealing import (
 from engine.storage.journal.block import peek_header
 from engine.storage.journal.block_span import BlockSpan
 from engine.storage.journal.rows import PackedBlock
+from engine.storage.views.index.entry_loops import U64Array
 from engine.storage.views.index.pair_hashes import hash_pairs
-from engine.storage.views.index.search_index import U64Array
 
 DATABASE: Final = b"texts"
 _REFERENCE_KIND: Final = int(TextKind.REFERENCE)

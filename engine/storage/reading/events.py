@@ -27,6 +27,7 @@ import numpy.typing as npt
 
 from engine.core.accounts.velocity_limits import SETS_LIMITS_FLAG, find_limit_commands, without_limits
 from engine.core.annotations import Revision
+from engine.core.bounds import ID_BYTES
 from engine.core.caller_names import find_original_caller
 from engine.core.conditions import mask_conditions
 from engine.core.cross_group.states import Step
@@ -94,7 +95,6 @@ PUBLISHED_KINDS: Final = EVENT_KINDS | ANNOTATION_KINDS
 
 _ACCOUNT_KINDS: Final = (Kind.CREATE_ACCOUNT, Kind.UPDATE_ACCOUNT)
 _EFFECT_MAX: Final = np.uint64(EFFECTIVE_OUTCOME_MAX)
-ID_BYTES: Final = 16
 PYTHON_LOOP_ROWS_MAX: Final = 256
 """For a span of up to this many rows, a Python loop matches accounts faster than NumPy calls do."""
 _WITHOUT_STEP_MASK: Final = np.uint64((1 << int(STEP_SHIFT)) - 1)

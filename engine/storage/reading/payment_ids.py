@@ -31,14 +31,13 @@ from engine.core.formats.records import (
     extract_kinds,
     extract_outcomes,
 )
-from engine.core.formats.words import LOW_32_MASK
+from engine.core.formats.words import LOW_32_MASK, Indexes
 from engine.core.kernel.u128 import ALL_ONES
 from engine.core.outcomes import Outcome
 from engine.storage.apply.state_machine import StateMachine
 from engine.storage.journal.step_rows import IS_LATER_STEP, read_row_steps
 
 Positions = npt.NDArray[np.uint64]
-Indexes = npt.NDArray[np.int64]
 
 ORIGINALS_MAX: Final = 2
 """The longest path to a payment: from a reversal to its commit, and from there to the reservation."""

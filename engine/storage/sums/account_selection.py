@@ -11,6 +11,7 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.formats.records import ACCOUNT_DTYPE, FLAGS_WORD, ID, AccountFlag, Words
+from engine.core.formats.words import Mask
 from engine.core.kernel.accounts import CLOSED
 from engine.core.kernel.u128 import ALL_ONES
 from engine.core.ledger_state import LedgerState
@@ -25,8 +26,6 @@ ROWS_PER_STEP: Final = 1 << 12
 """Number of rows of the account table that are examined between two pauses."""
 METADATA_VALUES_MAX: Final = 8190
 _SEPARATOR: Final = b":"
-
-Mask = npt.NDArray[np.bool_]
 
 
 class AccountFilter(NamedTuple):

@@ -15,14 +15,14 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.formats.records import FLAGS_WORD, ID, LEDGER_WORD, Words
-from engine.core.formats.words import LOW_16_MASK, LOW_32_MASK, SHIFT_32
+from engine.core.formats.words import LOW_16_MASK, LOW_32_MASK, SHIFT_32, Mask
 from engine.core.kernel.u128 import ONE, add, is_less, subtract
 from engine.core.ledger_state import LedgerState
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.jit import entry, helper
 from engine.storage.journal.journal import Journal
 from engine.storage.sums.account_copy import AccountTotalsCopy, allocate_totals, get_account_rows, release_totals
-from engine.storage.sums.account_selection import NOT_SELECTED, AccountSelection, Mask, TooManyLines
+from engine.storage.sums.account_selection import NOT_SELECTED, AccountSelection, TooManyLines
 from engine.storage.sums.entry_sums import MovementExtractor
 from engine.storage.views.index.block_rows import describe_spans
 from engine.storage.views.index.run_list import ViewRunInfo

@@ -16,7 +16,8 @@ from engine.exit_codes import ExitCode, require
 from engine.storage.cold.records import Chunk
 from engine.storage.store import Store
 from engine.storage.views.index.account_updates import are_updates_of, find_stored_updates
-from engine.storage.views.index.run import RunSections, U64Array
+from engine.storage.views.index.entry_loops import U64Array
+from engine.storage.views.index.run import RunSections
 from engine.storage.views.index.run_list import ViewRunInfo
 from engine.storage.views.index.tail import RUN_ROWS
 from engine.storage.views.indexer import TAIL_ROWS_MAX, ViewsIndexer

@@ -2,7 +2,8 @@
 
 import pytest
 
-from bench.sizes.kinds import KINDS, LEDGER, Fixture
+from bench.accounts import LEDGER
+from bench.sizes.kinds import KINDS, Fixture
 from postingengine import Client
 
 

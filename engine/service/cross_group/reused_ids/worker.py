@@ -16,10 +16,10 @@ import numpy as np
 import numpy.typing as npt
 from google.protobuf.message import DecodeError, Message
 
+from engine.core.bounds import ID_BYTES
 from engine.core.formats.records import Words
 from engine.core.reshard_history import find_shared_journal_end
 from engine.exit_codes import EngineStopped
-from engine.messages.message_codec import ID_BYTES
 from engine.pacing.waits import ADAPTIVE_TIMEOUT_S_MAX
 from engine.peer.v1.peer_service_pb2 import (
     FindIdsRequest,

@@ -12,7 +12,8 @@ import numpy as np
 import xxhash
 
 from engine.core.routing.id_tables import hash_ids
-from engine.storage.views.index.search_index import HASH_MASK, U64Array
+from engine.storage.views.index.entry_loops import U64Array
+from engine.storage.views.index.search_index import HASH_MASK
 
 METADATA_SALT: Final = 0x6D65746164617461
 

@@ -32,6 +32,7 @@ from engine.core.kernel.u128 import ONE, ZERO
 from engine.storage.jit import entry, helper
 from engine.storage.read_ahead import preload_if_small
 from engine.storage.views.index.booking_ranges import BookingRanges, find_booking_ranges
+from engine.storage.views.index.entry_loops import U32Array, U64Array
 from engine.storage.views.index.tail import Movements
 
 SUMMED_ENTRIES_MIN: Final = 16
@@ -42,8 +43,6 @@ COMPUTED_ENTRIES_MAX: Final = 4096
 Stored runs depend on this value.
 """
 
-U32Array = npt.NDArray[np.uint32]
-U64Array = npt.NDArray[np.uint64]
 SystemAccountCheck: TypeAlias = Callable[[U32Array], npt.NDArray[np.bool_]]
 """A function that returns a mask of the system-owned accounts among some rows of the account table."""
 

@@ -8,7 +8,8 @@ from engine.exit_codes import ExitCode, require
 from engine.storage.journal.journal import Journal
 from engine.storage.journal.texts import StoredTexts
 from engine.storage.views.index.block_rows import describe_spans
-from engine.storage.views.index.run import RunSection, RunSections, U64Array, build_run
+from engine.storage.views.index.entry_loops import U64Array
+from engine.storage.views.index.run import RunSection, RunSections, build_run
 from engine.storage.views.index.run_list import SEARCH_INDEX_VERSION, ViewRunInfo
 from engine.storage.views.index.short_amounts import pack_short_amounts
 from engine.storage.views.index.tail import ViewsTail

@@ -29,7 +29,8 @@ from engine.storage.jit import COPIED_BYTES_MAX
 from engine.storage.journal.journal import Journal
 from engine.storage.read_ahead import ValuePrefetcher
 from engine.storage.views.index.cold_runs import EMPTY_SLICE, LOCAL_SECTIONS, SECTION_DTYPES, ColdRun, unpack_slice
-from engine.storage.views.index.run import RunSection, RunSections, U32Array, U64Array
+from engine.storage.views.index.entry_loops import U32Array, U64Array
+from engine.storage.views.index.run import RunSection, RunSections
 from engine.storage.views.index.run_list import RunPage, RunPageInfo, ViewRunInfo, ViewsManifest, page_out
 
 LOG: Final = logging.getLogger(__name__)

@@ -20,7 +20,8 @@ from engine.storage.journal.journal import Journal
 from engine.storage.journal.range_reader import read_in_steps
 from engine.storage.journal.row_reader import Mask
 from engine.storage.read_ahead import read_ahead
-from engine.storage.views.index.run import SUMMED_ENTRIES_MIN, RunSection, RunSections, U32Array
+from engine.storage.views.index.entry_loops import U32Array
+from engine.storage.views.index.run import SUMMED_ENTRIES_MIN, RunSection, RunSections
 from engine.storage.views.index.run_list import ViewRunInfo
 from engine.storage.views.index.short_amounts import read_short_amounts
 

@@ -56,8 +56,7 @@ from engine.core.placement import hash_id
 from engine.core.routing.id_tables import hash_ids
 from engine.storage.jit import LAST_EFFECTIVE_OUTCOME, entry, helper
 from engine.storage.views.index.block_rows import BlockRows
-
-U64Array = npt.NDArray[np.uint64]
+from engine.storage.views.index.entry_loops import U64Array
 
 REFERENCE_SALT: Final = 0x7265666572656E63
 ACCOUNT_REFERENCE_SALT: Final = 0x6163636F756E7473

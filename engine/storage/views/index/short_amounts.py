@@ -13,7 +13,8 @@ from xxhash import xxh32_intdigest
 
 from engine.core.formats.records import Words
 from engine.storage.read_ahead import read_ahead
-from engine.storage.views.index.run import SUMMED_ENTRIES_MIN, RunSection, RunSections, U32Array
+from engine.storage.views.index.entry_loops import U32Array
+from engine.storage.views.index.run import SUMMED_ENTRIES_MIN, RunSection, RunSections
 from engine.storage.views.index.tail import Movements
 
 ROWS_PER_STEP: Final = 1 << 14

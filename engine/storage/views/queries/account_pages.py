@@ -17,12 +17,11 @@ from enum import Enum, auto
 from typing import Any, Final, NamedTuple, TypeAlias
 
 import numpy as np
-import numpy.typing as npt
 
 from engine.core.compiler.direct_calls import skip_type_checks
 from engine.core.conditions import mask_conditions
 from engine.core.formats.records import DEBIT, LAST_WORD, TIMESTAMP, Kind, Words, extract_kinds
-from engine.core.formats.words import LOW_32_MASK, SHIFT_32
+from engine.core.formats.words import LOW_32_MASK, SHIFT_32, Mask
 from engine.core.kernel import reservations
 from engine.core.kernel.u128 import ALL_ONES
 from engine.core.ledger_state import LedgerState
@@ -52,7 +51,6 @@ from engine.storage.views.queries.transfer_search import (
     match_rows,
 )
 
-Mask = npt.NDArray[np.bool_]
 PageSlices: TypeAlias = dict[int, tuple[slice, SortKey | None]]
 """The rows of each query's page by the query's index, and the sort key after which any further page starts."""
 

@@ -13,7 +13,7 @@ from engine.core.formats.records import RECORD_WORDS, TIMESTAMP, Words
 from engine.storage.annotations.tables import SORT_KEY, build_pair_prefix
 from engine.storage.journal.journal import Journal
 from engine.storage.journal.texts import StoredTexts, restore_references
-from engine.storage.views.index.run import U64Array
+from engine.storage.views.index.entry_loops import U64Array
 from engine.storage.views.queries.dependents import lacks_reference
 from engine.storage.views.queries.entry_ranges import SortKey
 from engine.storage.views.queries.query_types import TIME_MAX, ViewsProgress

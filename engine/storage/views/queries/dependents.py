@@ -38,14 +38,15 @@ from engine.core.formats.records import (
     extract_kinds,
     extract_outcomes,
 )
-from engine.core.formats.words import LOW_32_MASK
+from engine.core.formats.words import LOW_32_MASK, Mask
 from engine.core.kernel.u128 import ONE
 from engine.core.ledger_state import LedgerState
 from engine.core.outcomes import Outcome
 from engine.core.routing.id_tables import hash_ids
 from engine.storage.journal.journal import Journal
 from engine.storage.journal.step_rows import read_row_steps
-from engine.storage.views.index.run import RunSection, U64Array
+from engine.storage.views.index.entry_loops import U64Array
+from engine.storage.views.index.run import RunSection
 from engine.storage.views.index.run_list import ViewRunInfo
 from engine.storage.views.index.run_store import ViewRunReader
 from engine.storage.views.index.search_index import HASH_MASK, ORIGINAL_SALT, concatenate_ranges, find_term_slice
@@ -58,8 +59,6 @@ WALKED_LOOKUPS_MAX: Final = 1 << 20
 _INTERPOLATED_TERMS_MAX: Final = 8
 """Up to this many terms are looked up one by one, which touches fewer pages of a run than a binary search."""
 _IS_DEPENDENT_KIND: Final = np.isin(np.arange(256), list(DEPENDENT_KINDS))
-
-Mask = npt.NDArray[np.bool_]
 
 
 class IndexedRows(NamedTuple):

@@ -8,14 +8,8 @@ from typing import Final, NamedTuple, TypeAlias
 import numpy as np
 
 from engine.storage.journal.journal import Journal
-from engine.storage.views.index.run import (
-    JOURNAL_ORDER,
-    VALUE_ORDER,
-    U32Array,
-    U64Array,
-    find_account_entries,
-    find_booked_entries,
-)
+from engine.storage.views.index.entry_loops import U32Array, U64Array
+from engine.storage.views.index.run import JOURNAL_ORDER, VALUE_ORDER, find_account_entries, find_booked_entries
 from engine.storage.views.index.run_list import ViewRunInfo
 from engine.storage.views.index.run_store import ViewRunReader
 from engine.storage.views.queries.query_types import StatementBasis, ViewsSnapshot

@@ -22,7 +22,7 @@ from engine.storage.journal.rows import allocate_stored_rows
 from engine.storage.journal.step_rows import read_row_steps
 from engine.storage.journal.texts import StoredTexts
 from engine.storage.reading.caller_lookup import mask_sent_by
-from engine.storage.views.index.run import U64Array
+from engine.storage.views.index.entry_loops import U64Array
 from engine.storage.views.queries.query_types import ViewsProgress
 from engine.storage.views.queries.transfer_search import (
     SearchPageRequest,

@@ -12,9 +12,10 @@ import numpy as np
 
 from engine.core.formats.amount_arrays import subtract_amounts
 from engine.core.formats.records import ID, TIMESTAMP, Words
+from engine.core.formats.words import Mask
 from engine.storage.journal.journal import Journal
 from engine.storage.views.index.entry_loops import ABANDONED, I64Array, U64Array, sum_later_entries
-from engine.storage.views.queries.account_pages import AccountPageReader, AccountRanges, Mask, RowSource
+from engine.storage.views.queries.account_pages import AccountPageReader, AccountRanges, RowSource
 from engine.storage.views.queries.query_types import (
     TIME_MAX,
     StatementBasis,

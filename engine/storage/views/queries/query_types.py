@@ -8,7 +8,7 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.formats.records import Words
-from engine.storage.views.index.run import U64Array
+from engine.storage.views.index.entry_loops import U64Array
 from engine.storage.views.index.run_list import RunList
 from engine.storage.views.index.search_index import SearchEntries
 from engine.storage.views.index.tail import Movements

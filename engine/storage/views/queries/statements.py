@@ -16,6 +16,7 @@ from engine.core.formats.records import AMOUNT, EFFECTIVE_AT, LAST_WORD, TIMESTA
 from engine.core.formats.words import LOW_32_MASK, SHIFT_32
 from engine.storage.jit import entry
 from engine.storage.journal.journal import Journal
+from engine.storage.views.index.entry_loops import U32Array, U64Array
 from engine.storage.views.index.run import (
     BOOKED_ORDER,
     ENTRIES_PER_SUM,
@@ -23,8 +24,6 @@ from engine.storage.views.index.run import (
     VALUE_ORDER,
     AccountEntries,
     RunSections,
-    U32Array,
-    U64Array,
     add_to_side,
     compute_booking_times,
     find_account_entries,

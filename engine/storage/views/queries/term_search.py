@@ -21,7 +21,7 @@ from engine.core.ledger_state import LedgerState
 from engine.core.routing.id_tables import hash_ids
 from engine.storage.journal.journal import Journal
 from engine.storage.journal.texts import StoredTexts, restore_references
-from engine.storage.views.index.run import U64Array
+from engine.storage.views.index.entry_loops import U64Array
 from engine.storage.views.index.run_store import ViewRunReader
 from engine.storage.views.index.search_index import HASH_MASK, ORIGINAL_SALT, REFERENCE_SALT, concatenate_ranges
 from engine.storage.views.queries.dependents import DependentFinder

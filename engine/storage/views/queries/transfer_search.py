@@ -49,7 +49,8 @@ from engine.storage.journal.journal import Journal
 from engine.storage.journal.step_rows import read_row_steps
 from engine.storage.journal.texts import StoredTexts, restore_references
 from engine.storage.read_ahead import preload_if_small
-from engine.storage.views.index.run import RunSection, U64Array
+from engine.storage.views.index.entry_loops import U64Array
+from engine.storage.views.index.run import RunSection
 from engine.storage.views.index.run_list import ViewRunInfo
 from engine.storage.views.index.run_store import ViewRunReader
 from engine.storage.views.index.search_index import (

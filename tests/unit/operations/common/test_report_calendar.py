@@ -10,7 +10,8 @@ import pytest
 from engine.core.business_days import Calendar, CalendarState, ClosedDay, keep_locked_days
 from engine.settings.days import business_day_at, calendar_message, compute_cutoff, day_message, days_message
 from operations.common.report_calendar import ReportCalendar
-from operations.common.values import TIME_NS_MAX, day_start_ns, parse_time
+from operations.common.values import day_start_ns, parse_time
+from postingengine.common.spelling import TIME_NS_MAX
 from postingengine.days import decode_days
 from postingengine.v1.admin_service_pb2 import BusinessDay, BusinessDays
 

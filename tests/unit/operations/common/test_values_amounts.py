@@ -6,7 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from operations.common.values import AMOUNT_MAX, decimal_places, format_amount, minor_units, parse_amount
+from operations.common.values import decimal_places, format_amount, minor_units, parse_amount
+from postingengine.common.spelling import AMOUNT_MAX
 
 SCALES = st.integers(0, 38)
 
