@@ -143,7 +143,7 @@ def read_roles(description: DescribeClusterResponse, *, with_grants: bool = True
     """
     summary = b"" if with_grants else description.roles_summary
     try:
-        return decode_roles(summary or description.roles_with_owners or description.roles)
+        return decode_roles(summary or description.roles)
     except msgspec.DecodeError:
         return None
 
