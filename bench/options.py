@@ -27,13 +27,7 @@ def at_least(minimum: int, maximum: float = math.inf) -> Callable[[str], int]:
 
 def parse_signed_fraction(text: str) -> float:
     """Parse a fraction of at most 1. Negative values are allowed, because some options give them a meaning."""
-    try:
-        value = float(text)
-    except ValueError:
-        value = SHARE_MAX + 1
-    if not value <= SHARE_MAX:
-        raise argparse.ArgumentTypeError(f"{text} is not a share: write 0.2 for a fifth")
-    return value
+    return _parse_bounded(SHARE_MAX, text, "a share: write 0.2 for a fifth", minimum=-math.inf)
 
 
 def parse_fraction(text: str) -> float:
@@ -48,12 +42,12 @@ def parse_non_negative(text: str) -> float:
     return _parse_bounded(sys.float_info.max, text, "a number from 0 on")
 
 
-def _parse_bounded(maximum: float, text: str, expected_text: str) -> float:
+def _parse_bounded(maximum: float, text: str, expected_text: str, *, minimum: float = 0.0) -> float:
     try:
         value = float(text)
     except ValueError:
-        value = -1.0
-    if not 0 <= value <= maximum:
+        value = math.nan
+    if not minimum <= value <= maximum:
         raise argparse.ArgumentTypeError(f"{text} is not {expected_text}")
     return value
 

@@ -6,7 +6,6 @@ from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 from typing import Final, NamedTuple
 
-import grpc
 import numpy as np
 import numpy.typing as npt
 
@@ -43,9 +42,10 @@ class EnginePeer:
     def __init__(self, address: str, certificates: Certificates | None = None) -> None:
         self._address, self._certificates = address, certificates
 
-    def _credentials(self) -> grpc.ChannelCredentials | None:
-        """Load the credentials on demand, because gRPC credential objects cannot be sent to another process."""
-        return None if self._certificates is None else credentials_of(*self._certificates)
+    def _connect[C: (Client, AsyncClient)](self, client_type: type[C]) -> C:
+        """Create a client from the paths, because gRPC credential objects cannot be sent to another process."""
+        ca, cert, key = self._certificates or Certificates()
+        return client_type(self._address, ca=ca, cert=cert, key=key, timeout_s=DEADLINE_S)
 
     def prepare_call(self, words: Words) -> Call:
         """Convert packed transfers into one request for the client: their bytes, or a `SingleTransfer` if there is only
@@ -59,8 +59,7 @@ class EnginePeer:
     @asynccontextmanager
     async def callers(self, count: int) -> AsyncIterator[Sequence[Poster]]:
         """Yield `count` callers that share one client, which is the intended usage."""
-        ca, cert, key = self._certificates or Certificates()
-        async with AsyncClient(self._address, ca=ca, cert=cert, key=key, timeout_s=DEADLINE_S) as client:
+        async with self._connect(AsyncClient) as client:
 
             async def post(call: Call) -> None:
                 if isinstance(call, SingleTransfer):
@@ -78,8 +77,7 @@ class EnginePeer:
     @contextmanager
     def blocking_caller(self) -> Iterator[BlockingPoster]:
         """Connect a blocking client."""
-        ca, cert, key = self._certificates or Certificates()
-        with Client(self._address, ca=ca, cert=cert, key=key, timeout_s=DEADLINE_S) as client:
+        with self._connect(Client) as client:
 
             def post(call: SingleTransfer) -> None:
                 _require_posted(client.post(call.debit, call.credit, call.amount, ledger=LEDGER, id=call.id))
@@ -88,12 +86,12 @@ class EnginePeer:
 
     async def create_accounts(self, ids: Ids) -> None:
         """Create the accounts. Raise RuntimeError if any account is not created."""
-        async with AsyncClient(self._address, credentials=self._credentials(), timeout_s=DEADLINE_S) as client:
+        async with self._connect(AsyncClient) as client:
             await create_accounts(client, (Account(row.tobytes(), LEDGER, CODE) for row in ids))
 
     async def balances(self, ids: Ids) -> npt.NDArray[np.int64]:
         """Read the net balances with linearizable reads."""
-        with Client(self._address, credentials=self._credentials(), timeout_s=DEADLINE_S) as client:
+        with self._connect(Client) as client:
             return (await asyncio.to_thread(read_balances, client, ids))[:, 0]
 
 

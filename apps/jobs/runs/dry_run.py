@@ -92,7 +92,7 @@ async def _predict_refusals(
     for row, payee in zip(rows, payees, strict=True):
         if payee is None and isinstance(client, AsyncTenantClient):
             unchecked.append(id_text(postings.accounts[row].tobytes()))
-            reasons[row] = _find_payer_problem(source)
+            reasons[row] = _find_state_problem(source, None)
         else:
             reasons[row] = _find_account_problem(source, payee, job.ledger)
         if reasons[row] is None and available is not None:
@@ -117,27 +117,24 @@ async def _find_unpaid_rows(client: AsyncClient, ids: Sequence[bytes]) -> tuple[
     return sorted(unpaid_rows), reversed_count
 
 
-def _find_payer_problem(payer: AccountState) -> str | None:
-    problems = {
-        Outcome.DEBIT_ACCOUNT_CLOSED: AccountFlag.CLOSED in payer.flags,
-        Outcome.DEBIT_ACCOUNT_FROZEN: AccountFlag.FROZEN in payer.flags,
-        Outcome.DEBITS_BLOCKED: bool(payer.debit_block),
-    }
-    return next((outcome.name for outcome, applies in problems.items() if applies), None)
-
-
 def _find_account_problem(payer: AccountState, payee: AccountState | None, ledger: int) -> str | None:
     if payee is None:
         return Outcome.CREDIT_ACCOUNT_UNKNOWN.name
     if payee.id == payer.id:
         return "the payer cannot pay itself"
+    if payee.ledger != ledger:
+        return Outcome.CREDIT_ACCOUNT_OF_ANOTHER_LEDGER.name
+    return _find_state_problem(payer, payee)
+
+
+def _find_state_problem(payer: AccountState, payee: AccountState | None) -> str | None:
+    """Return the refusal that a status or a block causes. `payee` is None if the caller cannot read it."""
     problems = {
-        Outcome.CREDIT_ACCOUNT_OF_ANOTHER_LEDGER: payee.ledger != ledger,
         Outcome.DEBIT_ACCOUNT_CLOSED: AccountFlag.CLOSED in payer.flags,
-        Outcome.CREDIT_ACCOUNT_CLOSED: AccountFlag.CLOSED in payee.flags,
+        Outcome.CREDIT_ACCOUNT_CLOSED: payee and AccountFlag.CLOSED in payee.flags,
         Outcome.DEBIT_ACCOUNT_FROZEN: AccountFlag.FROZEN in payer.flags,
-        Outcome.CREDIT_ACCOUNT_FROZEN: AccountFlag.FROZEN in payee.flags,
-        Outcome.DEBITS_BLOCKED: bool(payer.debit_block),
-        Outcome.CREDITS_BLOCKED: bool(payee.credit_block),
+        Outcome.CREDIT_ACCOUNT_FROZEN: payee and AccountFlag.FROZEN in payee.flags,
+        Outcome.DEBITS_BLOCKED: payer.debit_block,
+        Outcome.CREDITS_BLOCKED: payee and payee.credit_block,
     }
     return next((outcome.name for outcome, applies in problems.items() if applies), None)

@@ -17,12 +17,13 @@ import uvloop
 
 from bench.harness.accounts import derive_seed
 from bench.harness.balances import ExpectedBalances, IntArray
-from bench.harness.batches import batch_between, extract_outcomes
+from bench.harness.batches import batch_between
 from bench.harness.flows.callers import Completion, Job, Tally, Turn
 from bench.harness.flows.client_ledger import ClientConnector
 from bench.harness.flows.wallet import BalanceChanges, copy_placement_keys
 from bench.harness.load_process import report_ready
 from bench.harness.scheduler import Scheduler, Start
+from bench.harness.sending import post_packed
 from engine.core.formats.records import AMOUNT, DEBIT, ID
 from postingengine import AsyncClient, Fault, Outcome
 
@@ -86,14 +87,12 @@ class _BatchCallers:
             copy_placement_keys(rows[:, DEBIT : DEBIT + 2].copy(), ids)
             rows[:, ID : ID + 2] = ids
         try:
-            results = await self._client.post_batch(rows.tobytes())
-            if results.faults:
-                raise next(iter(results.faults.values()))
+            outcomes = await post_packed(self._client, rows.tobytes())
         except Fault as fault:
             tally.failures[f"{BATCH_FLOW}: {fault.reason or fault.told.code.name}"] += 1
             self._unresolved_count += size
             return
-        if (extract_outcomes(results) != Outcome.POSTED.value).any():
+        if (outcomes != Outcome.POSTED.value).any():
             tally.wrong_responses[f"{BATCH_FLOW}: a funded payment was refused"] += 1
         self._changes.move(pairs, rows[:, AMOUNT].astype(np.int64))
         tally.total += size
