@@ -38,7 +38,8 @@ def read_attribute_docs(owner: type) -> dict[str, str]:
     docs: dict[str, str] = {}
     for base in reversed(owner.__mro__):
         if base.__module__.startswith(("engine.", "postingengine.")):
-            with contextlib.suppress(OSError):  # A class that is built at run time has no source.
+            # A class that is built at run time has no source, and one that sets `__module__` gets another file's lines.
+            with contextlib.suppress(OSError, SyntaxError):
                 (definition,) = ast.parse(textwrap.dedent(inspect.getsource(base))).body
                 docs |= read_assignment_docs(getattr(definition, "body", []))
     return docs
