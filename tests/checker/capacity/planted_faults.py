@@ -11,7 +11,7 @@ _ensure_capacity = LedgerState.ensure_capacity
 
 
 def _admit_everything(budget: TableBudget, _row_count: int) -> bool:
-    budget._get_state().planted_limits = budget.limits
+    budget._machine.ledger_state.planted_limits = budget.limits
     return True
 
 
