@@ -4,7 +4,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import cast
 
 from engine.core.placement import compute_account_slot
-from engine.messages.batch import Batch, refuse_opaque_references
+from engine.messages.batch import Batch
 from engine.messages.row_results import PostedRows, Rows
 from engine.peer.v1.peer_service_pb2 import ReadPaymentsRequest, ReadPaymentsResponse
 from engine.process.capacities import OVERDUE_PLANS_RESOURCE
@@ -48,12 +48,9 @@ class RoutedGroups:
         """Post rows together with those of concurrent calls."""
         return await self._posting.gatherer.post_rows(rows, attempt, deadline_s, cast(ServerContext, context))
 
-    async def post_tentatively(
-        self, rows: Rows, attempt: int, deadline_s: float, context: Context
-    ) -> PostedRows | None:
-        """Forward a chain to the only group in a request of its own, because a whole request is tentative."""
-        batch = refuse_opaque_references(rows.to_batch(attempt))
-        return await self._posting.forward_batch(batch, deadline_s, cast(ServerContext, context), is_tentative=True)
+    async def claim(self, rows: Rows, deadline_s: float, context: Context) -> bool:
+        """Claim the ids of a chain if the cluster needs claims, and return whether the chain holds them all."""
+        return await self._posting.pipeline.claim_only(rows.to_batch(), deadline_s, cast(ServerContext, context))
 
     def build_timeout_fault(self, group: int) -> Fault:
         """Return the fault of a request to a group that has run out of time."""

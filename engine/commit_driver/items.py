@@ -29,7 +29,7 @@ from engine.messages.responses import Results
 from engine.messages.texts import NO_TEXTS, Texts, select_referenced_texts
 from engine.peer.v1 import peer_service_pb2 as peer
 from engine.rpc.faults import CallFailed, Fault, Logged, fault_from_status
-from engine.rpc.groups.group_client import CALLER_KEY, IDS_CLAIMED, SEARCHES_ORIGINALS
+from engine.rpc.groups.group_client import CALLER_KEY, IDS_CLAIMED, PLAN_FLAGS_KEY, SEARCHES_ORIGINALS
 from engine.rpc.wire.posts import split_packed_results
 from postingengine.v1.posting_service_pb2 import PostTransfersResponse
 
@@ -63,7 +63,8 @@ class Origin:
         self.identity = str(metadata.pop(CALLER_KEY, ""))
         self.marks = tuple(metadata.items())
         """The request metadata other than the caller's identity."""
-        self.can_combine = all(map(MARK_FIELDS.__contains__, self.marks))
+        self.plan_flags = int(metadata.pop(PLAN_FLAGS_KEY, 0))
+        self.can_combine = all(map(MARK_FIELDS.__contains__, metadata.items()))
         """False if the call has metadata that a combined request cannot carry, such as a trace context."""
 
 

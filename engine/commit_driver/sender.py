@@ -302,13 +302,13 @@ class GroupSender:
                 caller_rows.append(sum(map(_get_row_count, items)))
             if texts := _join_texts(part):
                 fields["texts"] = encode_texts(texts.items())
-            for mark in first.origin.marks:
-                fields[MARK_FIELDS[mark]] = True
+            fields |= {MARK_FIELDS[mark]: True for mark in first.origin.marks if mark in MARK_FIELDS}
             message.parts.add(
                 kind=first.part_kind,
                 row_count=sum(caller_rows),
                 placement_epoch=first.placement_epoch,
                 attempt=first.attempt,
+                plan_flags=first.origin.plan_flags,
                 callers=callers,
                 caller_rows=caller_rows,
                 **fields,

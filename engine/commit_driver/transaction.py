@@ -13,7 +13,7 @@ from typing import Final, TypeAlias
 
 from engine.commit_driver.items import Origin, StepItem
 from engine.commit_driver.lanes import Lane, Lanes
-from engine.core.cross_group.driver import ROUTER_CONTEXT, build_reserve_step, record_response
+from engine.core.cross_group.driver import REPLANNING_CONTEXT, ROUTER_CONTEXT, build_reserve_step, record_response
 from engine.core.cross_group.plan import (
     PlannedTransaction,
     build_transaction,
@@ -27,6 +27,7 @@ from engine.core.cross_group.step_record import step_time_ns
 from engine.core.cross_group.step_responses import IN_DOUBT, ON_RECORD, OTHER_TRANSACTION, SHORT, StepReply
 from engine.core.cross_group.withdrawal import find_bound_coordinator
 from engine.core.outcomes import Outcome
+from engine.core.replanning import WITHHOLDING_FLAGS
 from engine.pacing.waits import STALL_ROUNDS
 from engine.rpc.faults import (
     IDS_NOT_CLAIMED,
@@ -107,7 +108,6 @@ OnEnd: TypeAlias = Callable[["TransactionDriver", Ending], None]
 class TransactionDriver:
     """Sends the steps of one transaction, and stores the states that its groups report. Use it on the event loop."""
 
-    context = ROUTER_CONTEXT
     replayed: bool | None = None
     """Whether the first group to report a state had logged the transaction before. None until a group reports one."""
     is_begun = False
@@ -141,6 +141,7 @@ class TransactionDriver:
     def __init__(self, own: PlannedTransaction, lanes: Lanes, origin: Origin) -> None:
         """Create a driver without sending anything."""
         self.own, self.lanes, self.origin = own, lanes, origin
+        self.context = REPLANNING_CONTEXT if origin.plan_flags else ROUTER_CONTEXT
         self.states: dict[int, TransactionState] = {}
         self.log_indexes: dict[int, int] = {}
 
@@ -266,11 +267,17 @@ class TransactionDriver:
 
         A withdrawn prepare looks released to any other coordinator's plan, so the same groups are queried again.
         """
-        if self._has_changed_coordinator or (coordinator := find_bound_coordinator(self.own, self.states)) is None:
+        is_single_dependent = self.own.leg_count == 1 and bool(original_ids(self.own.rows))
+        needs_chain = is_single_dependent and bool(self.origin.plan_flags & WITHHOLDING_FLAGS)
+        may_be_replanned = needs_chain or (self.context.may_be_replanned and not is_single_dependent)
+        coordinator = find_bound_coordinator(self.own, self.states, may_be_replanned=may_be_replanned)
+        if self._has_changed_coordinator or coordinator is None:
             return False
         groups, self.states, self._fences, self.replayed = list(self.states), {}, None, None
-        if not (self.knows_attempts or self.own.plan.resolved) and _depends_on_other_chain(self.own):
-            self._stop(PlanWithdrawn())  # Only a resolved plan can have another coordinator than its originals.
+        # Only a chain with a resolved plan can have another coordinator than its originals.
+        if needs_chain or (not (self.knows_attempts or self.own.plan.resolved) and _depends_on_other_chain(self.own)):
+            self.context = self.context._replace(must_withdraw=needs_chain)
+            self._stop(PlanWithdrawn())
             return True
         self.own = build_transaction(self.own.rows, self.own.plan._replace(coordinator=coordinator))
         self._has_changed_coordinator = True

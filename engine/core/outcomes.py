@@ -105,7 +105,7 @@ class Outcome(IntEnum):
     CHAIN_ABORTED = 131
     """Two attempts of the cross-group transaction blocked each other, or a restore lost its outcome."""
     WITHDRAWN = 132
-    """An attempt of a chain was withdrawn, and the chain can run again. This outcome appears only in journals."""
+    """An attempt was withdrawn, and its ids can run again. Only journals and the servers of payments see this value."""
 
     ACCOUNT_UNKNOWN = 150
     ACCOUNT_VERSION_DIFFERS = 151

@@ -61,6 +61,8 @@ class Batch(msgspec.Struct, frozen=True):
     """Whether the transfers were left in the request."""
     has_strict_order: bool = False
     """Whether every account must see its transfers in the order of the batch."""
+    plan_flags: int = 0
+    """The bits of `engine.core.replanning.PlanFlag`. Only the server of a payment sets them."""
 
 
 def read_batch(

@@ -1,6 +1,8 @@
 """The rows of one caller's request within a batch, and their results one by one."""
 
 from collections.abc import Sequence
+from functools import reduce
+from operator import or_
 from typing import Final, NamedTuple, TypeAlias
 
 import msgspec
@@ -26,18 +28,21 @@ class Rows(NamedTuple):
 
     packed: bytes
     texts: Texts
+    plan_flags: int = 0
+    """The bits of `engine.core.replanning.PlanFlag`."""
 
     def to_batch(self, attempt: int = 1, *, is_shared: bool = False) -> Batch:
         """Return the rows as a batch of their own."""
-        return Batch(as_words(bytearray(self.packed)), True, clamp_attempt(attempt), [], is_shared, self.texts)
+        words = as_words(bytearray(self.packed))
+        return Batch(words, True, clamp_attempt(attempt), [], is_shared, self.texts, plan_flags=self.plan_flags)
 
 
 def join_rows(parts: Sequence[Rows]) -> Rows:
-    """Return the rows of several requests in their order."""
+    """Return the rows of several requests in their order, with the plan flags of all."""
     if len(parts) == 1:
         return parts[0]
     texts = {key: text for part in parts for key, text in part.texts.items()}
-    return Rows(b"".join([part.packed for part in parts]), texts)
+    return Rows(b"".join([part.packed for part in parts]), texts, reduce(or_, [part.plan_flags for part in parts], 0))
 
 
 class RowResult(msgspec.Struct, gc=False):

@@ -16,10 +16,11 @@ each destination, from which `basket_legs` builds the requests that name destina
 4. It computes its own legs (`allocation`), and checks their form and its caller's roles.
 5. It appends them to the payment log as a plan. If the version has changed, nothing is stored, and it starts again.
 6. It posts the legs of its plan, and reports the plan as finished.
+7. If the ledger has withdrawn those legs as outdated, it starts again with the plan's successor (`successors`).
 
 **The invariant.** A plan is appended only after all earlier plans of its payment have outcomes, and it never changes.
 The requests of one payment therefore take effect in the order of their plans, and every attempt of a request posts the
-same legs. The ledger posts those legs once, because the first leg has the request's id.
+same plans. The ledger posts the legs of only one plan, because the first leg has the request's id.
 
 **After a crash.** Before step 5, nothing is stored. Afterwards the plan is open, and the next request of the payment or
 a router's periodic check finishes it.

@@ -5,6 +5,7 @@ stored plan, and the turns of its payment's leader are the only protection again
 """
 
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -13,20 +14,21 @@ from engine.access.callers import may_read_all_ledgers
 from engine.core.formats.records import REFERENCE
 from engine.core.formats.texts import encode_texts
 from engine.core.outcomes import is_conflict
+from engine.core.replanning import WITHHOLDING_FLAGS
 from engine.messages.opaque_keys import choose_keys
 from engine.messages.row_results import RowResult
 from engine.messages.texts import select_referenced_texts
-from engine.payments import basket_legs, change_legs, unplanned_requests
+from engine.payments import basket_legs, change_legs, successors, unplanned_requests
 from engine.payments.baskets import parse_named_amounts
 from engine.payments.change_legs import REVERSALS_MAX, ChangeLegs, MoreCommitsNeeded, RefundedPayment
 from engine.payments.group_messages import EndTurn, LogEntry, PaymentState, ReadPayment
 from engine.payments.open_plans import Appending, append_plan, drop_plan, finish_plan, is_permanent, report_finished
-from engine.payments.payment_call import BASKET_NEEDS_LOG, PaymentCall, PlannedPayment
+from engine.payments.payment_call import BASKET_NEEDS_LOG, PLANS_MAX, PaymentCall, PlannedPayment
 from engine.payments.payment_state import read_state, read_terms
 from engine.payments.plans import Base, Plan, decode_plan, describe_change, find_conflict, list_followed_ids
 from engine.payments.public_state import build_not_ready, list_commits
 from engine.payments.request_fields import add_texts, build_chain, convert_conditions, pack_leg
-from engine.payments.results import build_conflict, build_result, describe_result, unpack_rows
+from engine.payments.results import build_conflict, build_result, describe_result, is_withdrawn, unpack_rows
 from engine.payments.stored_legs import Leg, has_several_payees
 from engine.payments.terms import BASKET_LABEL, Basket, Terms, derive_terms, has_label
 from engine.rpc.faults import (
@@ -38,7 +40,7 @@ from engine.rpc.faults import (
     after_unknown,
     outcome_unknown,
 )
-from postingengine.common.faults import invalid
+from postingengine.common.faults import InvalidItem, invalid
 from postingengine.common.ids import as_id
 from postingengine.common.ledgers import Ledger
 from postingengine.common.payments import Adjust, Commit, Payment, Refund
@@ -123,10 +125,16 @@ class PlannedChange(PlannedPayment):
         self._call, self._payment, self._location, self._id = call, payment, location, as_id(payment.id)
         self._followed_ids, self._destinations = list_followed_ids(payment), getattr(payment.action, "destinations", ())
         self._commits_max = USUAL_COMMITS_MAX if isinstance(payment.action, Refund) else 0
-        self._turn: tuple[bytes, int] | None = None
+        self._turn: tuple[bytes, int, bytes] | None = None
         self._only_group: int | None = None
         self._is_stored = self._is_first_attempt = self._is_finished = False
         self._counted_legs = 0
+        self._withdrawn_plans = list[Plan]()
+
+    @property
+    def _name(self) -> bytes:
+        """The name of the request's current plan in the payment log, and of its turn."""
+        return self._withdrawn_plans[-1].successor if self._withdrawn_plans else self._id
 
     async def plan(self) -> PlannedChange | PaymentResult:
         """Return this request with its transfers, or its conflict. The caller must call `close` in any case."""
@@ -144,23 +152,44 @@ class PlannedChange(PlannedPayment):
                 if conflict := find_conflict(change, own_plan.change):
                     return build_conflict(conflict, ledger)
                 self._is_stored = True
-                return self._adopt(own_plan)
+                if not await successors.has_successor(call, own_plan):
+                    return self._adopt(own_plan)
+                self._leave_behind(own_plan)
+                continue
             open_plan = next((decode_plan(state.open_plan) for state in logs if state.open_plan), None)
             if open_plan is not None and not call.is_dry_run:
                 await self._finish_earlier(open_plan)
                 continue
-            template = Plan(self._id, change, (), (), 0, (), False, "0", call.caller)
+            template = Plan(self._name, change, (), (), 0, (), False, "0", call.caller)
             if any(state.has_request for state in logs) and (match := await self._match_stored_legs()) is not None:
-                if isinstance(match, ChangeLegs):
-                    return self._adopt(self._fill(template, match))
-                return build_conflict(match, ledger)
+                return self._adopt_match(template, match)
             try:
-                plan = self._fill(template, await self._build_legs())
+                plan = await self._build_plan(template)
             except MoreCommitsNeeded:
                 self._read_more_commits()
                 continue
             if call.is_dry_run or await self._append(plan, logs):
-                return self._adopt(self._plan if self._is_stored else plan)
+                return self._adopt(self._plan if self._is_stored else replace(plan, has_alternatives=False))
+
+    async def _build_plan(self, template: Plan) -> Plan:
+        """Return the plan for the current state. After a withdrawal, that may be the same legs, to be refused."""
+        if successors.has_alternatives(self._payment, self._states):
+            template = replace(template, has_alternatives=True)
+        if not self._withdrawn_plans:
+            return self._fill(template, await self._build_legs())
+        last = self._withdrawn_plans[-1]
+        with suppress(InvalidItem):
+            plan = self._fill(template, await self._build_legs())
+            is_new = plan.chain != last.chain and len(self._withdrawn_plans) < PLANS_MAX
+            if is_new and await successors.may_replace(self._call, self._payment, last):
+                return replace(plan, is_replanned=True)
+        return replace(successors.confirm(last), caller=template.caller)
+
+    def _leave_behind(self, plan: Plan) -> None:
+        """End the turn of a withdrawn plan, so that the next steps concern its successor."""
+        self.close()
+        self._withdrawn_plans.append(plan)
+        self._is_finished = self._is_first_attempt = False
 
     async def _read(self) -> list[PaymentState]:
         """Read the versions of the payments, and then or at the same time their states. Return the former."""
@@ -195,10 +224,10 @@ class PlannedChange(PlannedPayment):
 
     async def _read_log(self, id: bytes, group: int, commits_max: int, *, is_first: bool) -> PaymentState:
         takes_turn = is_first and not self._call.is_dry_run
-        if takes_turn and self._turn != (id, group):
+        if takes_turn and self._turn != (id, group, self._name):
             self.close()
-            self._turn = id, group
-        return await read_state(self._call, group, ReadPayment(id, self._id, takes_turn, commits_max))
+            self._turn = id, group, self._name
+        return await read_state(self._call, group, ReadPayment(id, self._name, takes_turn, commits_max))
 
     def _read_more_commits(self) -> None:
         if self._commits_max > REVERSALS_MAX:
@@ -345,11 +374,34 @@ class PlannedChange(PlannedPayment):
             raise CallFailed(error.fault._replace(logged=Logged.UNKNOWN) if self._is_stored else error.fault) from None
         self._counted_legs = count
 
+    def _adopt_match(self, template: Plan, match: ChangeLegs | Outcome) -> PlannedChange | PaymentResult:
+        if isinstance(match, ChangeLegs):
+            return self._adopt(self._fill(template, match))
+        return build_conflict(match, self.ledger)
+
     def _adopt(self, plan: Plan) -> PlannedChange:
         self._plan = plan
         self._count_legs(plan)
         self.rows = plan.list_first_rows(self._payment.description, self._payment.metadata)
         return self
+
+    async def post(self) -> PaymentResult:
+        """Post the planned transfers by themselves, and return the request's result."""
+        results = await self._call.post(self.rows)
+        return await (self.post_again(self._call, results) if is_withdrawn(results) else self.complete(results))
+
+    async def post_again(self, call: PaymentCall, results: Sequence[RowResult]) -> PaymentResult:
+        """Plan and post again, after a group has withheld a refusal (`engine.core.replanning`)."""
+        if not (self._plan.has_alternatives and is_withdrawn(results[-1:])):
+            self.rows = self.rows._replace(plan_flags=self.rows.plan_flags & ~WITHHOLDING_FLAGS)
+            return await self.post()
+        self._is_finished = True
+        return await self._post_successor()
+
+    async def _post_successor(self) -> PaymentResult:
+        self._leave_behind(self._plan)
+        planned = await self.plan()
+        return planned if isinstance(planned, PaymentResult) else await self.post()
 
     async def complete(self, results: Sequence[RowResult]) -> PaymentResult:
         """Post any remaining extensions, and return the request's result."""
@@ -369,7 +421,14 @@ class PlannedChange(PlannedPayment):
         return result
 
     async def _resolve_conflict(self, conflict: PaymentResult) -> PaymentResult:
-        """Return the result of an attempt without a plan that has overtaken this one, if there is such an attempt."""
+        """Return the result of another plan of this request, or of an attempt without a plan, that has taken the id."""
+        if not self._call.is_dry_run and await successors.has_successor(self._call, self._plan):
+            return await self._post_successor()
+        other_plans = [plan for plan in self._withdrawn_plans if plan.chain != self._plan.chain]
+        if posted_plan := await successors.find_stored_plan(self._call, self._id, other_plans):
+            self.close()
+            self._withdrawn_plans, self._is_first_attempt = [], False
+            return await self._adopt(replace(posted_plan, has_alternatives=False, is_replanned=True)).post()
         if (match := await self._match_stored_legs()) is None and not (self._is_stored or self._call.is_dry_run):
             raise CallFailed(_ID_IN_FLIGHT)
         if not isinstance(match, ChangeLegs) or (stored := self._fill(self._plan, match)).chain == self._plan.chain:
@@ -380,9 +439,9 @@ class PlannedChange(PlannedPayment):
 
     async def fail(self, fault: Fault) -> Fault:
         """Drop the plan if its transfers can never be posted. Otherwise another server may still post them."""
-        if not self._is_stored or self._call.is_dry_run:
+        if not (self._is_stored or self._withdrawn_plans) or self._call.is_dry_run:
             return fault
-        if self._is_finished or not is_permanent(fault):
+        if self._is_finished or self._plan.request != self._name or not is_permanent(fault):
             return after_unknown(fault)
         try:
             await drop_plan(self._call, self._plan)
@@ -394,8 +453,8 @@ class PlannedChange(PlannedPayment):
         """End the request's turn, and report its plan as finished if it is."""
         if self._turn is None:
             return
-        (id, group), self._turn = self._turn, None
-        if self._is_finished and self._is_stored:
+        (id, group, name), self._turn = self._turn, None
+        if self._is_finished and self._is_stored and self._plan.request == name:
             report_finished(self._call, self._plan, id)
         else:
-            self._call.groups.end_turn(group, EndTurn(id, self._id))
+            self._call.groups.end_turn(group, EndTurn(id, name))

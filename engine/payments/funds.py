@@ -3,25 +3,22 @@
 **The problem.** Such a payment must divide the amount that really moves, which the ledger cannot do. Its legs therefore
 have fixed amounts from a read of the sources, and a concurrent transfer can spend that money before they are posted.
 
-**The steps** in a cluster of one group, which `new_payments` takes:
+**The steps,** which `new_payments` takes:
 
-1. The server measures the funds, and stores them under a name that derives from the rows that divide them.
-2. It posts those rows tentatively, so the ledger either posts them or stores nothing.
-3. If nothing was stored and a source has lost money, the server starts again.
-4. Otherwise the refusal has another cause. The server *pins* the funds, which stores them for all later attempts, and
-   posts the rows in the ordinary way.
+1. The server measures the funds. The first funds of a payment are *pinned*, because their legs claim its ids.
+2. Other funds are stored under a name that derives from the rows that divide them.
+3. The server posts those rows as `engine.core.replanning` describes, and starts again if the sources have changed.
 
-With several groups, the server pins the first funds that it measures, because the claim of an id binds it to its legs.
+**The invariant.** All rows of one payment have a leg with the payment's id, and a group that any other rows of the
+payment have too. The ledger therefore stores at most one chain.
 
-**The invariant.** All rows of one payment have a leg with the payment's id, so the ledger stores at most one chain.
-
-**After a crash.** A retry finds the funds by the rows of the stored chain, or takes the pinned funds, or starts again.
+**After a crash.** A retry finds the funds by the rows of the stored chain, or else starts again.
 
 **Example.** A wallet with 10.00 is asked for 100.00 with a fee of 10%, and spends 5.00 after step 1. The ledger does
 not accept 1.00 and 9.00. The server then posts 0.50 and 4.50.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from hashlib import blake2b
 from typing import Final, NamedTuple
 
@@ -34,8 +31,12 @@ from engine.payments.stored_legs import convert_leg
 from engine.payments.terms import Terms, encode_terms, name_stored_terms, name_terms
 from engine.rpc.faults import NOT_FOUND, CallFailed
 from postingengine.common.amounts import unsigned
+from postingengine.common.conditions import Condition
 from postingengine.common.rows import RECORD
 from postingengine.v1.account_pb2 import ACCOUNT_FLAG_BUCKET, ACCOUNT_FLAG_DEBITS_MUST_NOT_EXCEED_CREDITS, AccountState
+
+_LOWEST_BALANCE: Final = 1 - (1 << 127)
+_REPLANNED: Final = b"r"
 
 
 class Funds(msgspec.Struct, frozen=True, array_like=True):
@@ -43,10 +44,23 @@ class Funds(msgspec.Struct, frozen=True, array_like=True):
 
     parts: tuple[str, ...]
     tested_sources: tuple[int, ...]
-    """The sources whose parts conditions must confirm, because no balance limit stops the last source.
+    """The sources that have a condition. A split account is left out, because it allows none."""
+    is_exact: bool = False
+    """False for funds of at most one minor unit that have balancing legs instead of conditions."""
 
-    A split account is left out, because it allows no condition.
-    """
+    @property
+    def total(self) -> int:
+        """The amount that the payment moves."""
+        return sum(map(int, self.parts))
+
+    def list_conditions(self, sources: Sequence[bytes]) -> list[Condition]:
+        """Return the conditions that confirm the parts, or that confirm that no source has money."""
+        if not self.total:
+            return [Condition(sources[index], at_most=0, available=True) for index in self.tested_sources]
+        return [
+            Condition(sources[index], int(self.parts[index]) or _LOWEST_BALANCE, available=True)
+            for index in (self.tested_sources if self.is_exact or self.total > 1 else ())
+        ]
 
 
 _encode: Final = msgspec.msgpack.Encoder().encode
@@ -54,18 +68,33 @@ _decode: Final = msgspec.msgpack.Decoder(Funds).decode
 
 
 class Measurement(NamedTuple):
-    """Some funds, with the states of the sources that they come from."""
+    """What each source can contribute, with the states of the sources."""
 
-    funds: Funds
+    parts: list[int]
     sources: Sequence[AccountState | None]
+    is_limited: bool
+    """Whether the ledger refuses to overdraw the last source, so that the parts need no conditions."""
 
-    def is_outdated(self, newer: Measurement, *, is_underfunded: bool) -> bool:
-        """Return whether a source has lost money, given whether the ledger has found these funds missing.
+    def choose_funds(self, first: Funds | None = None) -> Funds:
+        """Return the funds of the payment's first plan, or those of a later plan.
 
-        A source that has changed can have lost the money and received it again before the newer measurement.
+        A later plan has a condition exactly if the first plan has one, because a withdrawn chain keeps its first id.
         """
-        pairs = zip(self.funds.parts, newer.funds.parts, strict=True)
-        return any(int(new) < int(old) for old, new in pairs) or (is_underfunded and self.sources != newer.sources)
+        testable = [
+            index for index, item in enumerate(self.sources) if item and ACCOUNT_FLAG_BUCKET not in item.account.flags
+        ]
+        if not any(self.parts):
+            tested = testable if first is None or first.tested_sources else []
+        else:
+            tested = [index for index in testable if self.parts[index] and not self.is_limited]
+            needs_one = bool(first.tested_sources) if first else not self.is_limited
+            tested = tested or testable[:needs_one]
+        return Funds(tuple(map(str, self.parts)), tuple(tested), is_exact=True)
+
+    def contradicts(self, funds: Funds) -> bool:
+        """Return whether a source has less than its part of some funds, or has money although those funds are zero."""
+        has_lost = any(part < int(earlier) for part, earlier in zip(self.parts, funds.parts, strict=True))
+        return has_lost or (any(self.parts) and not funds.total)
 
 
 class FundsStore:
@@ -80,39 +109,40 @@ class FundsStore:
         accounts = await self._call.own_session.accounts(self._terms.sources)
         parts, last = allocate(int(self._terms.amount), list(map(_measure_available, accounts))), accounts[-1]
         is_limited = last and ACCOUNT_FLAG_DEBITS_MUST_NOT_EXCEED_CREDITS in last.account.flags and not is_forced
-        testable = [
-            index
-            for index, item in enumerate(accounts)
-            if parts[index] and item and ACCOUNT_FLAG_BUCKET not in item.account.flags
-        ]
-        return Measurement(Funds(tuple(map(str, parts)), () if is_limited else tuple(testable)), accounts)
+        return Measurement(parts, accounts, bool(is_limited))
+
+    async def pin(self, funds: Funds) -> Funds:
+        """Store the funds of the first plan unless another attempt has done so, and return the pinned funds."""
+        return _decode(await self._set(self._pinned_name, _encode(funds)))
 
     async def record(self, funds: Funds, rows: bytes) -> None:
         """Store the funds that some rows divide, so that `find` returns them if the ledger stores those rows."""
-        await self._set(self._pinned_name + name_rows(rows), funds)
-
-    async def pin(self, funds: Funds) -> Funds:
-        """Store funds for all attempts unless another attempt has done so, and return the pinned funds."""
-        return await self._set(self._pinned_name, funds)
+        await self._set(self._pinned_name + name_rows(rows), _encode(funds))
 
     async def find(self) -> Funds | None:
-        """Return the funds of the payment's stored chain, or else the pinned funds, or else None."""
+        """Return the funds of the payment's stored chain, or None if it has no chain."""
         try:
             chain = list(map(convert_leg, await self._call.own_session.chain(self._id)))
         except CallFailed as error:
             if error.fault.code != NOT_FOUND:
                 raise
-            return await self._read([self._pinned_name])
-        return await self._read([self._pinned_name + name_stored_terms(chain), self._pinned_name])
+            return None
+        value = await self._read(self._pinned_name + name_stored_terms(chain)) or await self._read(self._pinned_name)
+        return _decode(value) if value else None
 
-    async def _set(self, name: bytes, funds: Funds) -> Funds:
-        return _decode(await self._call.set_fact(self._terms.sources[0], SetFact(self._id, name, _encode(funds))))
+    async def mark_replanned(self) -> None:
+        """Store the fact that the legs of the pinned funds have claimed their ids."""
+        await self._set(self._pinned_name + _REPLANNED, _REPLANNED)
 
-    async def _read(self, names: Iterable[bytes]) -> Funds | None:
-        for name in names:
-            if value := await self._call.read_fact(self._terms.sources[0], self._id, name):
-                return _decode(value)
-        return None
+    async def is_replanned(self) -> bool:
+        """Return whether any attempt has called `mark_replanned`."""
+        return bool(await self._read(self._pinned_name + _REPLANNED))
+
+    async def _set(self, name: bytes, value: bytes) -> bytes:
+        return await self._call.set_fact(self._terms.sources[0], SetFact(self._id, name, value))
+
+    async def _read(self, name: bytes) -> bytes | None:
+        return await self._call.read_fact(self._terms.sources[0], self._id, name)
 
 
 def name_rows(rows: bytes) -> bytes:

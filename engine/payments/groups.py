@@ -46,13 +46,8 @@ class PaymentCluster(Protocol):
     async def post(self, rows: Rows, attempt: int, deadline_s: float, context: Context) -> PostedRows:
         """Post rows as the PostTransfers call of a caller would, including the checks of its roles."""
 
-    async def post_tentatively(
-        self, rows: Rows, attempt: int, deadline_s: float, context: Context
-    ) -> PostedRows | None:
-        """Post a chain without any check of roles. If the ledger would refuse it, its rows get no outcome.
-
-        Only a cluster of one group can do that. Any other cluster posts nothing, and None is returned.
-        """
+    async def claim(self, rows: Rows, deadline_s: float, context: Context) -> bool:
+        """Claim the ids of a chain if the cluster needs claims, and return whether the chain holds them all."""
 
     def build_timeout_fault(self, group: int) -> Fault:
         """Return the fault of a request to a group that has run out of time."""

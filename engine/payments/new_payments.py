@@ -11,17 +11,18 @@ from msgspec.structs import replace
 from engine.access.callers import may_post_anything
 from engine.core.outcomes import is_conflict
 from engine.core.payment_log import SetFact
+from engine.core.replanning import PlanFlag
 from engine.messages.row_results import RowResult, Rows
 from engine.messages.texts import Texts
 from engine.payments.baskets import parse_basket
 from engine.payments.funds import Funds, FundsStore, name_rows
 from engine.payments.new_legs import BALANCING_FLAGS, NewLeg, build_legs, check_accounts, list_debts
-from engine.payments.payment_call import PaymentCall, PlannedPayment
+from engine.payments.payment_call import PLANS_MAX, PaymentCall, PlannedPayment
 from engine.payments.preventions import honor_prevention
 from engine.payments.request_fields import build_chain, convert_amount, convert_conditions, encode_reference
-from engine.payments.results import build_conflict, require_outcomes
+from engine.payments.results import build_conflict, is_withdrawn
 from engine.payments.terms import Basket, Terms, encode_terms, name_stored_terms, name_terms, parse_terms
-from engine.rpc.faults import PERMISSION_DENIED, CallFailed, Reason, unavailable
+from engine.rpc.faults import PERMISSION_DENIED, CallFailed, Logged, Reason, unavailable
 from postingengine.common.amounts import unsigned
 from postingengine.common.conditions import Condition
 from postingengine.common.destinations import build_overpaid_debt_fault
@@ -38,9 +39,6 @@ from postingengine.v1.payment_pb2 import PaymentResult
 
 _POST: Final = int(Kind.POST)
 _RESERVE: Final = int(Kind.RESERVE)
-TENTATIVE_POSTS_MAX: Final = 32
-"""The most plans of a balancing payment with shares in one attempt."""
-_FUNDS_MISSING: Final = (Outcome.INSUFFICIENT_FUNDS, Outcome.CONDITION_FAILED)
 _FUNDS_KEEP_CHANGING: Final = unavailable(
     Reason.NOT_READY,
     "the payment was not posted, because other transfers kept spending its sources' money: retry with the same id",
@@ -129,7 +127,7 @@ async def _plan_with_terms(call: PaymentCall, request: _Request) -> PlannedPayme
 
 
 async def _store_terms(
-    call: PaymentCall, stated: _Request, request: _Request, counted_rows: int = 0
+    call: PaymentCall, stated: _Request, request: _Request, counted_rows: int = 0, is_replanned: bool = False
 ) -> PlannedPayment | PaymentResult:
     """Plan the legs of `request`, and store the terms with them. Earlier plans have counted `counted_rows`."""
     payment, ledger, terms, _, flags, _ = stated
@@ -144,14 +142,10 @@ async def _store_terms(
     value = encode_terms(replace(terms, leg_destinations=tuple([leg.destination for leg in legs])))
     if await call.set_fact(terms.sources[0], SetFact(id, name, value), needs_log=type(terms) is Basket) != value:
         return build_conflict(Outcome.ID_REUSED_WITH_DIFFERENT_CHAIN, ledger)
-    if _skips_first_destination(request, legs):
+    # An earlier plan may have named another first leg for preventions.
+    if cast(Pay, payment.action).reserve and (is_replanned or legs[0].credit != terms.destinations[0].account):
         await honor_prevention(call, _to_transfer(legs[0], ledger), terms.destinations[0].account)
     return _BalancingPayment(call, stated, planned) if is_balancing else planned
-
-
-def _skips_first_destination(request: _Request, legs: Sequence[NewLeg]) -> bool:
-    """Return whether the legs are a reservation whose first leg has another account than a prevention would name."""
-    return cast(Pay, request.payment.action).reserve and legs[0].credit != request.terms.destinations[0].account
 
 
 async def _check_debts(call: PaymentCall, debts: Sequence[bytes], id: bytes) -> None:
@@ -170,39 +164,43 @@ async def _check_debts(call: PaymentCall, debts: Sequence[bytes], id: bytes) -> 
 
 
 async def _plan_from_funds(call: PaymentCall, stated: _Request) -> PlannedPayment | PaymentResult:
-    """Take the steps of `engine.payments.funds`. Return the payment's result if a tentative post has succeeded."""
+    """Take the steps of `engine.payments.funds`, and return the payment's result. A dry run only gets its plan."""
     if not (call.is_dry_run or may_post_anything(call.context)):
         await call.check(_plan_as_stated(stated).rows)
     store, is_forced, counted_rows = _open_funds(call, stated), Flag.FORCE in stated.payment.flags, 0
-    has_one_group = await call.groups.cluster.find_only_group(call.deadline_s) is not None
-    if has_one_group and (funds := await store.find()):
-        return await _store_terms(call, stated, _apply_funds(stated, funds))
+    stored, is_replanned = await store.find(), await store.is_replanned()
     measured = await store.measure(is_forced=is_forced)
-    for _ in range(TENTATIVE_POSTS_MAX):
-        request = _apply_funds(stated, measured.funds)
-        if call.is_dry_run or not has_one_group:
-            break
-        # The account of such a first leg becomes a fact for preventions, so another plan could not change it.
-        if _skips_first_destination(request, _build_legs(request, uses_tranches=False)):
-            break
-        if isinstance(planned := await _store_terms(call, stated, request, counted_rows), PaymentResult):
-            return planned
-        counted_rows = max(counted_rows, len(planned.rows.packed) // RECORD_BYTES)
-        await store.record(measured.funds, planned.rows.packed)
-        if (results := await call.send_tentatively(planned.rows)) is None:
-            break
-        if any(is_conflict(result.outcome) for result in results):
-            return planned  # Only the ordinary post hides the conflicts that the caller's roles do not cover.
-        if (first := results[0]).outcome or first.fault:
-            return await planned.complete(require_outcomes(results))
-        # A result without an outcome has the reason as its timestamp, and the failed leg as its position.
-        is_underfunded = first.timestamp in _FUNDS_MISSING and (first.position or 0) >= len(stated.conditions)
-        if not measured.is_outdated(newer := await store.measure(is_forced=is_forced), is_underfunded=is_underfunded):
-            break
-        measured = newer
-    else:
+    if call.is_dry_run:
+        return await _store_terms(call, stated, _apply_funds(stated, stored or measured.choose_funds()))
+    first = await store.pin(stored or measured.choose_funds())
+    funds, is_confirmed = stored or measured.choose_funds(first), False
+    is_posted = False
+    try:
+        for _ in range(PLANS_MAX):
+            if funds != first and not is_replanned:
+                if is_replanned := await call.claim(_plan_funds(stated, first).rows):
+                    await store.mark_replanned()
+                else:  # The ordinary post names the conflict.
+                    funds, is_confirmed = first, True
+            planned = await _store_terms(call, stated, _apply_funds(stated, funds), counted_rows, is_replanned)
+            if isinstance(planned, PaymentResult):
+                return planned
+            counted_rows = max(counted_rows, len(planned.rows.packed) // RECORD_BYTES)
+            if funds != first:
+                await store.record(funds, planned.rows.packed)
+            flags = PlanFlag.HOME_ROUTE | PlanFlag.REPLANNED * is_replanned | PlanFlag.FROM_FUNDS * (not is_confirmed)
+            if not is_withdrawn(results := await call.post(planned.rows._replace(plan_flags=int(flags)))):
+                return await planned.complete(results)
+            is_posted = True
+            newer = await store.measure(is_forced=is_forced)
+            # Without the caller's conditions, only missing money explains the refusal, although it may be back now.
+            is_confirmed = not newer.contradicts(funds) and (
+                bool(stated.conditions) or newer.sources == measured.sources
+            )
+            funds, measured = funds if is_confirmed else newer.choose_funds(first), newer
         raise CallFailed(_FUNDS_KEEP_CHANGING)
-    return await _store_terms(call, stated, _apply_funds(stated, await store.pin(measured.funds)), counted_rows)
+    except CallFailed as error:  # A request whose response was lost may still post the withdrawn legs.
+        raise CallFailed(error.fault._replace(logged=Logged.UNKNOWN) if is_posted else error.fault) from None
 
 
 def _open_funds(call: PaymentCall, request: _Request) -> FundsStore:
@@ -211,11 +209,19 @@ def _open_funds(call: PaymentCall, request: _Request) -> FundsStore:
 
 def _apply_funds(request: _Request, funds: Funds) -> _Request:
     """Return the request whose legs divide some funds."""
-    _, _, terms, _, flags, conditions = request
-    if (amount := sum(map(int, funds.parts))) <= 1:  # One minor unit has one leg per source, which can be balancing.
-        return request._replace(amount=1)
-    tests = (Condition(terms.sources[index], int(funds.parts[index]), available=True) for index in funds.tested_sources)
-    return request._replace(amount=amount, flags=flags & ~Flag.BALANCING_DEBIT.value, conditions=[*conditions, *tests])
+    terms, conditions = request.terms, [*request.conditions, *funds.list_conditions(request.terms.sources)]
+    if funds.total > 1:
+        flags = request.flags & ~Flag.BALANCING_DEBIT.value
+        return request._replace(amount=funds.total, flags=flags, conditions=conditions)
+    if not funds.total and len(funds.tested_sources) == len(terms.sources):  # Nothing moves, so any payee will do.
+        terms = replace(terms, destinations=terms.destinations[:1])
+    # One minor unit has one leg per source, which can be balancing.
+    return request._replace(terms=terms, amount=1, conditions=conditions)
+
+
+def _plan_funds(stated: _Request, funds: Funds) -> PlannedPayment:
+    funded = _apply_funds(stated, funds)
+    return _pack(funded, _build_legs(funded, uses_tranches=False))
 
 
 async def _is_stored_as_stated(call: PaymentCall, planned: PlannedPayment, id: bytes) -> bool:
@@ -251,9 +257,9 @@ class _BalancingPayment(PlannedPayment):
     async def _plan_stored(self) -> PlannedPayment | None:
         """Plan a stored attempt that has divided other funds, or the stated amount as release 0.5.0 does."""
         call, request = self._call, self._request
-        if request.terms.weights is not None and (funds := await _open_funds(call, request).find()):
-            funded = _apply_funds(request, funds)
-            if (planned := _pack(funded, _build_legs(funded, uses_tranches=False))).rows != self.rows:
-                return planned
+        funds = None if request.terms.weights is None else await _open_funds(call, request).find()
+        if funds and (planned := _plan_funds(request, funds)).rows != self.rows:
+            planned.rows = planned.rows._replace(plan_flags=int(PlanFlag.HOME_ROUTE | PlanFlag.REPLANNED))
+            return planned
         stated, id = _plan_as_stated(request), as_id(request.payment.id)
         return stated if stated.rows != self.rows and await _is_stored_as_stated(call, stated, id) else None

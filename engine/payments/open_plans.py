@@ -77,7 +77,10 @@ def is_permanent(fault: Fault) -> bool:
 
 
 async def finish_plan(call: PaymentCall, plan: Plan) -> None:
-    """Post the transfers of another request's plan in the name of its caller. Raises `CallFailed`."""
+    """Post the transfers of another request's plan in the name of its caller. Raises `CallFailed`.
+
+    A plan that is withdrawn is closed without an outcome, because only a retry of its request can plan again.
+    """
     if len(plan.bases) > 1 and await append_plan(call, plan) is Appending.OUTDATED:
         return
     text = await call.groups.read(plan.text_group, ReadText(plan.text_key), call.deadline_s) if plan.text_key else None

@@ -33,6 +33,8 @@ from postingengine.v1.transfer_pb2 import Transfer
 
 REQUEST_LEGS_MAX: Final = 10_000
 """The most legs and conditions of one request. Its response then stays below gRPC's limit on messages."""
+PLANS_MAX: Final = 32
+"""The most plans of one request whose refusals the groups withhold (`engine.core.replanning`)."""
 UNPAUSED_LEGS_MAX: Final = 256
 PAUSE_S: Final = 0.002
 TOO_MANY_LEGS: Final = invalid(
@@ -177,28 +179,17 @@ class PaymentCall:
         """Post the rows of several payments as one batch, or predict their results."""
         if self.is_dry_run:
             return await DryRun(self.session, self.context).predict(rows.to_batch())
-        return await self._read_results(
-            rows, await self.groups.cluster.post(rows, self._attempt, self.deadline_s, self.context)
-        )
-
-    async def send_tentatively(self, rows: Rows) -> Sequence[RowResult] | None:
-        """Do the work of `PaymentCluster.post_tentatively` for a chain that has passed `check`."""
-        context = self._act_for(self.caller)
-        if (
-            posted := await self.groups.cluster.post_tentatively(rows, self._attempt, self.deadline_s, context)
-        ) is None:
-            return None
-        return (
-            await self._read_results(rows, posted) if posted[0].results["outcome"].any() else list_row_results(posted)
-        )
-
-    async def _read_results(self, rows: Rows, posted: PostedRows) -> Sequence[RowResult]:
+        posted = await self.groups.cluster.post(rows, self._attempt, self.deadline_s, self.context)
         for group, log_index in posted[0].log_indexes:
             self.log_indexes[group] = max(log_index, self.log_indexes.get(group, 0))
         results = list_row_results(posted)
         if self.with_balances:
             await self._add_balances(rows, posted, results)
         return results
+
+    async def claim(self, rows: Rows) -> bool:
+        """Claim the ids of a chain that has passed `check`, and return whether the chain holds them all."""
+        return await self.groups.cluster.claim(rows, self.deadline_s, self._act_for(self.caller))
 
     async def _add_balances(self, rows: Rows, posted: PostedRows, results: Sequence[RowResult]) -> None:
         transfers = [
@@ -239,6 +230,13 @@ class PlannedPayment:
     async def complete(self, results: Sequence[RowResult]) -> PaymentResult:
         """Return the payment's result, after its transfers have got outcomes. Raises `CallFailed`."""
         return build_result(self.ledger, self.rows.packed, results, self.condition_count)
+
+    async def post_again(self, call: PaymentCall, results: Sequence[RowResult]) -> PaymentResult:
+        """Do the work of `complete` after a group has withheld a refusal (`engine.core.replanning`).
+
+        These rows have no other plan. Another payment of their batch has brought the flag.
+        """
+        return await self.complete(await call.post(self.rows))
 
     async def fail(self, fault: Fault) -> Fault:
         """Return the payment's fault, after its transfers or `complete` have got `fault`."""

@@ -10,18 +10,21 @@ from typing import Final
 
 import msgspec
 
+from engine.core.replanning import PlanFlag
 from engine.messages.row_results import Rows, join_rows
 from engine.payments.baskets import parse_named_amounts
 from engine.payments.request_fields import Row, add_texts, convert_amount, convert_conditions
 from engine.payments.terms import convert_field
 from postingengine.common.ids import as_id
 from postingengine.common.ledgers import Ledger
+from postingengine.common.leg_ids import hash_label
 from postingengine.common.payments import Adjust, Commit, Pay, Payment, Refund, Release
 from postingengine.common.rows import Kind
 from postingengine.common.texts import reference_fields
 from postingengine.common.transfers import time_ns
 from postingengine.v1.outcomes import Outcome
 
+_FROM_ORIGINALS, _REPLANNED = int(PlanFlag.FROM_ORIGINALS), int(PlanFlag.REPLANNED)
 _KINDS: Final = {Commit: Kind.COMMIT, Release: Kind.RELEASE, Adjust: Kind.ADJUST, Refund: Kind.REVERSE}
 
 
@@ -68,6 +71,7 @@ class Plan(msgspec.Struct, frozen=True, array_like=True):
     """Everything that another server needs to post a later request."""
 
     request: bytes
+    """The request's id for its first plan, and otherwise the `successor` of its previous plan."""
     change: Change
     bases: tuple[Base, ...]
     """The payments in ascending order of their ids. The plan counts only after it is appended to all of them."""
@@ -81,11 +85,21 @@ class Plan(msgspec.Struct, frozen=True, array_like=True):
     """The key of the request's description and metadata, or empty."""
     text_group: int = 0
     """The group that stores those texts. It also stores the chain, so that a redaction reaches it."""
+    has_alternatives: bool = False
+    """Whether another state of the payment could give the request other legs (`engine.core.replanning`)."""
+    is_replanned: bool = False
+    """Whether an earlier plan of the request had other legs, which have claimed the request's id."""
+
+    @property
+    def successor(self) -> bytes:
+        """The name under which the log stores the request's next plan, if this plan is withdrawn."""
+        return hash_label(self.request, "next plan")
 
     def list_first_rows(self, description: str, metadata: Mapping[str, str]) -> Rows:
         """Return the rows that are posted first, with their texts: the chain, and any extensions that go ahead."""
         chain = add_texts(self.chain, self.condition_count, description, metadata)
-        return join_rows([add_texts(self.extensions, 0, description, metadata), chain]) if self.extends_first else chain
+        rows = join_rows([add_texts(self.extensions, 0, description, metadata), chain]) if self.extends_first else chain
+        return Rows(rows.packed, rows.texts, _FROM_ORIGINALS * self.has_alternatives | _REPLANNED * self.is_replanned)
 
 
 encode_plan: Final = msgspec.msgpack.Encoder().encode

@@ -9,7 +9,7 @@ first leg need not go to its first destination, whose part may round to zero.
    retry makes the same one.
 2. Otherwise the request posts a preventing release of the first leg. A second fact names that leg's credit account. The
    hold sets this fact if its first leg has another account, and otherwise the release does.
-3. A hold that finds the release's account in the fact prevents its own first leg before it posts it.
+3. A hold that finds another account in the fact prevents its own first leg before it posts it.
 4. If the preventing release has met the hold, and has therefore released the first leg, an ordinary release with the
    label `rest` ends the other legs.
 
@@ -73,10 +73,12 @@ async def plan_prevention(
 
 
 async def honor_prevention(call: PaymentCall, first_leg: Transfer, first_destination: bytes) -> None:
-    """Take step 3 for a hold whose first leg does not go to its first destination. Raises `CallFailed`."""
+    """Take step 3 for a hold whose first leg may not go to the account that a release uses. Raises `CallFailed`."""
     source, credit, id = as_id(first_leg.debit), as_id(first_leg.credit), as_id(first_leg.id)
     fact = SetFact(id, _name_first_leg(source, first_destination), credit)
-    if await call.set_fact(source, fact) == first_destination and not call.is_dry_run:
+    is_usual = credit == first_destination
+    named = await (call.read_fact(source, id, fact.name) if is_usual else call.set_fact(source, fact))
+    if named not in (None, credit) and not call.is_dry_run:
         release = first_leg.release(or_prevent=True, id=_derive_id(id, "prevention"))
         await call.post_for(call.caller, add_texts(build_chain((), [release]), 0, "", {}))
 
@@ -118,8 +120,6 @@ class _Prevention(PlannedPayment):
         change = PlannedChange(call, replace(self._payment, action=Release(hold_id), id=id), None)
         try:
             planned = await change.plan()
-            return (
-                planned if isinstance(planned, PaymentResult) else await change.complete(await call.post(change.rows))
-            )
+            return planned if isinstance(planned, PaymentResult) else await change.post()
         finally:
             change.close()

@@ -24,6 +24,7 @@ from engine.rpc.groups.group_client import (
     EPOCH_KEY,
     FROM_SERVER,
     IDS_CLAIMED,
+    PLAN_FLAGS_KEY,
     RESENDS_WAITING,
     SEARCHES_ORIGINALS,
     SNAPSHOT_TIME_KEY,
@@ -59,6 +60,8 @@ class RequestMetadata(NamedTuple):
     """Whether the router has claimed the ids of the request's transfers. See `IDS_CLAIMED`."""
     searches_originals: bool = False
     """Whether the router knows of chain routing. See `SEARCHES_ORIGINALS`."""
+    plan_flags: int = 0
+    """The bits of `engine.core.replanning.PlanFlag` for the request's transfers."""
 
 
 class AddressedRequest(Protocol):
@@ -217,6 +220,7 @@ def _parse_metadata(metadata: Metadata) -> RequestMetadata:
         RESENDS_WAITING[0] in headers,
         IDS_CLAIMED[0] in headers,
         SEARCHES_ORIGINALS[0] in headers,
+        int(plan_flags) if (plan_flags := headers.get(PLAN_FLAGS_KEY, "")[:3]).isdecimal() else 0,
     )
 
 

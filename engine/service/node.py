@@ -406,7 +406,7 @@ async def _serve(
         replica,
         posting,
         PeerServicer(
-            replica, posting.account_sums, own_group := OwnGroup(replica, statements, posting.PostTransfers), exporter
+            replica, posting.account_sums, own_group := OwnGroup(replica, statements, posting.post_planned), exporter
         ),
         payments := PaymentHandlers(replica_identity.config.limits, own_group),
         Service(ADMIN_SERVICE, admin),

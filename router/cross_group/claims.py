@@ -40,6 +40,7 @@ from engine.core.cross_group.step_record import Sides, build_batched_steps
 from engine.core.cross_group.step_responses import OTHER_TRANSACTION, StepResponses, encode_step_responses, read_replies
 from engine.core.formats.records import LAST_WORD, LINKED_BIT, RECORD_BYTES, Words
 from engine.core.outcomes import Outcome, is_conflict
+from engine.core.replanning import PlanFlag
 from engine.core.routing.id_span import IdSpan, find_id_span
 from engine.core.routing.id_tables import CLAIM_REFUSED, ClaimedIds
 from router.posting.batch import BatchContext
@@ -216,6 +217,9 @@ It exceeds `LOOKUP_IDS_MAX`, because the group reads most of those records toget
 """
 
 
+_UNDECIDED_STATES: Final = (State.RESERVED, State.RELEASED)
+
+
 class IdConflict(NamedTuple):
     """A chain with an id that belongs to a different transfer."""
 
@@ -241,6 +245,7 @@ async def find_id_conflicts(context: BatchContext, groups_by_row: Mapping[int, I
     look_up = partial(look_up_ids, context.transfers, context.network.lanes, _build_query_origin(context))
     in_other_groups, other_states = await look_up(groups_by_row), dict[int, TransactionState]()
     ends = [*chain_starts(context.transfers).tolist(), len(context.transfers)] if in_other_groups else []
+    is_replanned = context.origin.plan_flags & PlanFlag.REPLANNED  # Its earlier plans have had other legs.
     # An excerpt cannot show whether a chain with the same first leg has the same other legs.
     first_legs = [start for start, end in pairwise(ends) if end > start + 1 and start in in_other_groups]
     for whole_states in await asyncio.gather(*(look_up({row: groups_by_row[row]}, attempt=0) for row in first_legs)):
@@ -248,7 +253,8 @@ async def find_id_conflicts(context: BatchContext, groups_by_row: Mapping[int, I
     for row, states in in_other_groups.items():
         start, end = ends[(index := bisect_right(ends, row)) - 1], ends[index]
         chain = context.transfers[start:end]
-        if others := [state for state in states if state and not _is_attempt_of(chain, row - start, state)]:
+        others = [state for state in states if state and not _is_attempt_of(chain, row - start, state)]
+        if others := [state for state in others if not (is_replanned and state.state in _UNDECIDED_STATES)]:
             other_states[row] = _choose_id_owner(others)
     in_own_groups = await look_up({row: set(context.sides[row].tolist()) for row in other_states})
     # If a row's own groups know its id, they detect the conflict themselves.
@@ -433,7 +439,7 @@ def _choose_id_owner(logged: Sequence[TransactionState]) -> TransactionState:
         logged,
         key=lambda state: (
             state.state in REFUSED_STATES and is_conflict(state.reason),
-            state.state in (State.RESERVED, State.RELEASED),
+            state.state in _UNDECIDED_STATES,
             state.state in REFUSED_STATES,
         ),
     )

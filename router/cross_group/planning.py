@@ -9,7 +9,7 @@ import numpy as np
 
 from engine.commit_driver.transaction import OriginalElsewhere, PlanWithdrawn, RouteDoubted, TransactionDriver
 from engine.core.bounds import TRANSACTION_GROUPS_MAX
-from engine.core.cross_group.move_legs import has_same_transfers, list_caller_legs
+from engine.core.cross_group.move_legs import list_caller_legs
 from engine.core.cross_group.plan import (
     LEG_SUMMARY,
     LegGroups,
@@ -19,7 +19,9 @@ from engine.core.cross_group.plan import (
     build_transaction,
 )
 from engine.core.cross_group.states import State, TransactionState
+from engine.core.cross_group.withdrawal import is_attempt_of
 from engine.core.formats.records import AMOUNT_ALL, CREDIT, DEBIT, KIND_BYTE, RECORD_BYTES, VARIABLE_FLAGS, Kind
+from engine.core.replanning import WITHHOLDING_FLAGS, PlanFlag
 from engine.core.routing.id_tables import RecentIds
 from engine.rpc.faults import MONEY_MAY_HAVE_MOVED, CallFailed, Fault, invalid, outcome_unknown
 from router.cross_group.claims import find_id_conflicts
@@ -42,6 +44,7 @@ ORIGINAL_CHANGING: Final = outcome_unknown(
     f"the original transfer of this chain is being changed by another request; {MONEY_MAY_HAVE_MOVED}"
 )
 _SEPARATED_GROUPS_MIN: Final = 4
+_REPLANNED: Final = int(PlanFlag.REPLANNED)
 _RESERVE, _REVERSE, _VARIABLE_FLAGS = int(Kind.RESERVE), int(Kind.REVERSE), int(VARIABLE_FLAGS)
 
 
@@ -62,7 +65,7 @@ def plan_from_rows(rows: bytes, sides: tuple[LegGroups, ...]) -> PlannedTransact
 
 
 def may_have_earlier_route(context: BatchContext, chain: PlannedTransaction, *, misses_original: bool = False) -> bool:
-    """Return whether a cross-group chain must look for an attempt from before a cutover.
+    """Return whether a cross-group chain must look for an attempt from before a cutover, or with other legs.
 
     A withdrawn attempt can continue only under its own coordinator (`engine.core.cross_group.withdrawal`).
 
@@ -70,6 +73,8 @@ def may_have_earlier_route(context: BatchContext, chain: PlannedTransaction, *, 
     group could refuse the retry, and a fourth could log that refusal as its coordinator. A chain with a missing
     original can be refused by the coordinator alone.
     """
+    if context.origin.plan_flags & _REPLANNED:
+        return True
     if len(chain.groups) > context.network.unqueried_groups_max and chain.leg_count > 1:
         return True
     if len(chain.groups) < _SEPARATED_GROUPS_MIN - misses_original or context.origin.sent_as.placement_epoch <= 1:
@@ -91,6 +96,15 @@ def build_driver(context: BatchContext, own: PlannedTransaction) -> TransactionD
     if own.rows[KIND_BYTE] == _REVERSE and own.requested_amounts == (AMOUNT_ALL,):
         driver.revise_decision = partial(check_credit_limit, context.network.splits)
     return driver
+
+
+def needs_other_legs(driver: TransactionDriver, doubted_digest: bytes = b"") -> bool:
+    """Return whether a driver has withdrawn its plan for a reason that only the payment's server can examine.
+
+    A resolved plan is first made again, because its own amounts may be the reason. See `engine.core.replanning`.
+    """
+    is_withheld = driver.origin.plan_flags & WITHHOLDING_FLAGS and driver.context.must_withdraw
+    return bool(is_withheld and (not driver.own.plan.resolved or driver.own.digest == doubted_digest))
 
 
 def _has_variable_leg(rows: bytes) -> bool:
@@ -117,7 +131,7 @@ class PlanningSession:
     async def drive(
         self, *, is_redirected: bool, replayed: bool | None
     ) -> tuple[TransactionDriver, TransactionState] | None:
-        """Return the last driver and its decision, or None if one group has posted the chain. Raises `CallFailed`.
+        """Return the last driver and its decision, or None if the rows have their results. Raises `CallFailed`.
 
         `replayed` comes from an earlier driver of this request.
         """
@@ -125,9 +139,7 @@ class PlanningSession:
         if planner.original_ids and (is_redirected or planner.leg_count > 1):
             await planner.look_up_originals(context)
         for _ in range(PLAN_ATTEMPTS_MAX):
-            if planner.original_ids and context.network.chain_routing:
-                await search_originals(context, context.transfers[self._rows], planner)
-            await self._move_legs_to_original_buckets()
+            await self._place_legs()
             driver = await self._create_driver(is_redirected)
             own, driver.is_begun = driver.own, replayed is False
             driver.replayed = driver.replayed if replayed is None else replayed
@@ -148,6 +160,9 @@ class PlanningSession:
                 await self._splits.fetch_map(list_accounts(context.transfers[self._rows]), self._deadline_s)
                 raise CallFailed(ROUTE_OUTDATED) from None
             except PlanWithdrawn:
+                if needs_other_legs(driver, planner.doubted_digest):
+                    context.posting.store_withdrawal(self._rows)
+                    return None
                 planner.doubted_digest, context.posting.has_retried_chain = driver.own.digest, True
             except CallFailed as error:
                 raise CallFailed(driver.mark_in_doubt(error).fault) from error
@@ -155,6 +170,11 @@ class PlanningSession:
                 if driver.may_be_on_record:
                     context.posting.mark_logged(self._rows)
         raise CallFailed(ORIGINAL_CHANGING)
+
+    async def _place_legs(self) -> None:
+        if self._planner.original_ids and self._context.network.chain_routing:
+            await search_originals(self._context, self._context.transfers[self._rows], self._planner)
+        await self._move_legs_to_original_buckets()
 
     async def _move_legs_to_original_buckets(self) -> None:
         """Move a chain's legs to the split-account buckets that its original transfers used.
@@ -231,7 +251,8 @@ class PlanningSession:
         coordinators = {
             logged.transaction.coordinator
             for logged in driver.states.values()
-            if logged.state in (State.RESERVED, State.RELEASED) and has_same_transfers(logged.transaction, own)
+            if logged.state in (State.RESERVED, State.RELEASED)
+            and is_attempt_of(logged.transaction, own, may_be_replanned=driver.context.may_be_replanned)
         }
         is_bound_elsewhere = len(coordinators) == 1 and own.coordinator not in coordinators
         if not (is_bound_elsewhere and own.leg_count > 1 and planner.original_ids and planner.has_all_originals):

@@ -43,7 +43,13 @@ from engine.core.routing.id_tables import RecentIds
 from engine.rpc.faults import MONEY_MAY_HAVE_MOVED, CallFailed, Fault, outcome_unknown
 from router.cross_group.claims import find_first_owner, name_reused_legs
 from router.cross_group.planner import TransactionPlanner
-from router.cross_group.planning import PlanningSession, build_driver, may_have_earlier_route, plan_from_rows
+from router.cross_group.planning import (
+    PlanningSession,
+    build_driver,
+    may_have_earlier_route,
+    needs_other_legs,
+    plan_from_rows,
+)
 from router.cross_group.refusals import refuse_conflicting_chain
 from router.posting.batch import NO_PROGRESS, BatchContext, RoundProgress
 from router.posting.classify import list_accounts, locate_homes
@@ -170,6 +176,9 @@ class TransactionPoster:
             self._doubted.append((transaction, driver))
             if len(self._doubted) == 1:
                 self._spawn(transaction, self._check_routes())
+        elif isinstance(error, PlanWithdrawn) and needs_other_legs(driver):
+            self._posting.store_withdrawal(transaction.rows)
+            self._end(transaction)
         elif isinstance(error, OriginalElsewhere | PlanWithdrawn | BucketUnderfunded):
             self._posting.has_retried_chain |= isinstance(error, PlanWithdrawn)
             original = error.transaction if isinstance(error, OriginalElsewhere) else None

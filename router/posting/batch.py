@@ -20,6 +20,7 @@ from engine.core.cross_group.step_responses import ON_RECORD, OTHER_TRANSACTION,
 from engine.core.formats.records import KIND_BYTE, RECORD_BYTES, Kind, Words
 from engine.core.formats.words import LOW_64_BITS
 from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX, FIRST_CONFLICT, LAST_CONFLICT, Outcome, ResultFlag
+from engine.core.replanning import PlanFlag
 from engine.core.routing.row_copies import mask_undecided, scatter_results
 from engine.messages.batch import Batch
 from engine.messages.responses import BatchResponse, Results, empty_results
@@ -30,6 +31,7 @@ from router.posting.classify import NO_ROWS, RowIndexes
 from router.posting.network import GroupNetwork
 from router.posting.transitions import TRANSITIONS, WAITING_STATES, Event, RowState, Stage
 
+_REPLANNED = int(PlanFlag.REPLANNED)
 _POSTED, _REPLAYED, _RELEASE = int(Outcome.POSTED), int(ResultFlag.REPLAYED), int(Kind.RELEASE)
 
 ResumeDriver: TypeAlias = Callable[[TransactionDriver, int], None]
@@ -66,8 +68,6 @@ class Posting:
     """How many rows had finished at the latest partial response from a round."""
     has_events = False
     """Whether a row has ever had to wait for an earlier stage."""
-    is_claimed = False
-    """Whether the claim stage has claimed the ids of all open rows."""
     has_retried_chain = False
     """Whether a claim or a driver has found that the id of a chain was used before."""
     reroute_limit: tuple[float, Fault] | None = None
@@ -85,6 +85,8 @@ class Posting:
             rejected_rows = [fault.item or 0 for fault in rejections]
             self.transfers, self.admitted_rows = batch.words.copy(), np.delete(self.admitted_rows, rejected_rows)
             self.transfers[rejected_rows] = 0  # A rejected row must not be linked to an admitted one.
+        self.is_claimed = bool(batch.plan_flags & _REPLANNED)
+        """Whether the ids of all open rows are claimed."""
         self.states = np.zeros(count, np.uint8)
         """The `RowState` of each row, shape (n,)."""
         self.states[self.admitted_rows if rejections else ...] = RowState.UNROUTED.value
@@ -169,7 +171,8 @@ class Posting:
         """Give decided rows other text keys, with which they are claimed and posted again."""
         self.transfers, self.texts = self.transfers.copy(), texts
         self.transfers[rows] = transfers
-        self.is_claimed, self.has_retried_chain, self.reroute_limit = False, False, None
+        self.is_claimed &= bool(self.batch.plan_flags & _REPLANNED)
+        self.has_retried_chain, self.reroute_limit = False, None
         self._decided_amounts, self._amount_arrays = {}, []
         self.newly_logged.difference_update(rows.tolist())
         self.mark_logged(rows)
@@ -210,6 +213,10 @@ class Posting:
                 results[row] = NO_POSITION, 0, outcome, 0, coordinator
             else:
                 results[row] = logged.position + leg, logged.timestamp_ns + leg, outcome, flags, coordinator
+
+    def store_withdrawal(self, rows: range) -> None:
+        """Give a chain the result WITHDRAWN, which only the server of a payment reads (`engine.core.replanning`)."""
+        self.results[rows.start : rows.stop] = NO_POSITION, 0, Outcome.WITHDRAWN, 0, 0
 
     def store_moved(self, rows: RowIndexes, moved: Words) -> None:
         """Store the amounts, shape (n, 2), that a group has reported for local transfers."""

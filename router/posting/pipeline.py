@@ -52,6 +52,7 @@ from engine.core.cross_group.rounds.table import Integers
 from engine.core.cross_group.step_record import Sides
 from engine.core.formats.records import LAST_WORD, LINKED_BIT, Words
 from engine.core.outcomes import Outcome
+from engine.core.replanning import PlanFlag
 from engine.core.roles import Role
 from engine.core.routing.batch_routing import HAS_INTERNAL_ACCOUNT
 from engine.core.routing.row_copies import mask_undecided
@@ -61,7 +62,7 @@ from engine.messages.moved_amounts import mask_open_amounts, start_moved_amounts
 from engine.messages.opaque_keys import mask_doubtful
 from engine.messages.responses import BatchResponse
 from engine.rpc.faults import CallFailed, Fault, Reason, needs_explicit_claims, unavailable
-from engine.rpc.groups.group_client import IDS_CLAIMED
+from engine.rpc.groups.group_client import IDS_CLAIMED, plan_metadata
 from engine.telemetry.requests import TransferCounters
 from router.cross_group.claims import IdClaim
 from router.cross_group.id_claims import IdClaimer
@@ -231,7 +232,7 @@ class Pipeline:
         if len(batch.words) > SMALL_CALL_ROWS_MAX:
             # A bulk call may need thousands of faults, and the usual margin is too short to encode them.
             deadline_s -= min(BULK_MARGIN_FRACTION * max(deadline_s - time.monotonic(), 0.0), BULK_MARGIN_S_MAX)
-        posting = Posting(batch, deadline_s, metadata, rejections)
+        posting = Posting(batch, deadline_s, metadata + plan_metadata(batch.plan_flags), rejections)
         posting.sent = sent if sent.texts else None
         if on_partial is not None and batch.is_packed and not rejections and owners is None:
             posting.on_partial = partial(_send_partial_response, on_partial, is_open)
@@ -274,7 +275,9 @@ class Pipeline:
         if traits & HAS_INTERNAL_ACCOUNT:
             sides = confine_internal_accounts(transfers, sides)
         if network.splits.map.splits:
-            routes_chains = network.chain_routing is ChainRouting.ON
+            # A leader of 0.5.0 rejects the home route, and withholds no refusal.
+            stays_home = batch.plan_flags & PlanFlag.HOME_ROUTE and self._text_keys.may_be_opaque
+            routes_chains = network.chain_routing is ChainRouting.ON and not stays_home
             sides, by_map = network.splits.map.route_batch(transfers, sides, routes_chains=routes_chains)
         if earlier is not None and (recent := self._state.recent) and posting.states[rows[0]] == RowState.STALE:
             # An id that another transfer has used since the earlier attempt stays assigned to that transfer.
@@ -340,7 +343,7 @@ class Pipeline:
         posting, rows, lane_origin = context.posting, context.rows, None
         state, posting.states[rows] = posting.states.item(rows.item(0)), RowState.FIRM.value
         if state != RowState.UNCLAIMED:
-            if state == RowState.STALE or not self.needs_claims:
+            if state == RowState.STALE or posting.is_claimed or not self.needs_claims:
                 return context
             compact = context.compact()
             if (groups := locate_needed_claims(compact.transfers, compact.sides, context.network.placement)) is None:
@@ -350,12 +353,23 @@ class Pipeline:
                 if context.is_shared:
                     return self._leave_claims_to_rounds(context, _spread(groups, rows, len(context.sides), NO_CLAIM))
                 lane_origin = context.origin
-        origin = Origin(StepRequestOptions(posting.caller, ANY_PLACEMENT), posting.deadline_s, texts=posting.texts)
-        rows = await self._id_claimer.claim(
-            posting, rows, self._lanes, origin, self._splits.map, lane_origin=lane_origin
-        )
+        rows = await self._claim_ids(posting, rows, lane_origin)
         posting.is_claimed, posting.reroute_limit = True, None
         return self.route(posting, rows) if len(rows) else context._replace(rows=rows)
+
+    async def claim_only(self, batch: Batch, deadline_s: float, caller: ServerContext) -> bool:
+        """Claim the ids of a chain without posting it, and return whether it holds them all. Raises `CallFailed`."""
+        posting = (await self.admit(batch, deadline_s, caller, None)).posting
+        rows = (
+            await self._claim_ids(posting, posting.admitted_rows, None) if self.needs_claims else posting.admitted_rows
+        )
+        for fault in posting.faults.values():
+            raise CallFailed(fault._replace(item=None))
+        return len(rows) == len(batch.words)
+
+    def _claim_ids(self, posting: Posting, rows: RowIndexes, lane_origin: Origin | None) -> Awaitable[RowIndexes]:
+        origin = Origin(StepRequestOptions(posting.caller, ANY_PLACEMENT), posting.deadline_s, texts=posting.texts)
+        return self._id_claimer.claim(posting, rows, self._lanes, origin, self._splits.map, lane_origin=lane_origin)
 
     def _can_claim_in_rounds(self, context: BatchContext) -> bool:
         return _is_worth_rounds(context, context.rows) and context.origin.can_combine and self._lanes.take_claims

@@ -57,7 +57,8 @@ def drive(
             if following is not state:
                 watch(event)
             state = following
-            record_response(states, order.group, world.says(state.groups[order.group])[request])
+            visible = world.setup.hide_other_fences(state.groups[order.group], order.transaction)
+            record_response(states, order.group, world.says(visible)[request])
         if states == before:
             break
     return state, states

@@ -25,8 +25,8 @@ LAGGING_TIME = 1
 
 def apply(setup: Setup, at: int, group: Group, request: int, order: StepCommand) -> Group:
     """Apply one command in group `at`. Return the same group object if nothing is logged."""
-    binding = setup.find_binding(group, order.transaction)
-    logged = binding or setup.says(group._replace(bindings=frozenset()), request)
+    binding, visible = setup.find_binding(group, order.transaction), setup.hide_other_fences(group, order.transaction)
+    logged = binding or setup.says(visible._replace(bindings=frozenset()), request)
     if logged and logged.state is State.WITHDRAWN:
         logged = logged if _is_fenced(setup, logged, order) else None
     if logged and (binding or logged.state is State.WITHDRAWN or setup.request_of[logged.transaction] != request):
@@ -51,16 +51,16 @@ def _is_fenced(setup: Setup, fence: TransactionState, order: StepCommand) -> boo
     is_checked = (
         setup.rules.fences_checked if order.step is Step.DECIDE else order.step is Step.ABORT and order.attempt_ns
     )
-    has_same_shape = (order.transaction.leg_count > 1) == (fence.transaction.leg_count > 1)
-    return bool(is_checked) and has_same_shape and order.attempt_ns <= fence.timestamp_ns
+    return bool(is_checked) and order.attempt_ns <= fence.timestamp_ns
 
 
 def _withdraw(setup: Setup, at: int, group: Group, request: int, order: StepCommand) -> Group:
     """Log a fence in the coordinator, or withdraw a prepare in a participant."""
     entry, prepared = (request, order.attempt_ns), group.states[request]
     if prepared is None:
-        other_fences = (fence for fence in group.fences if setup.request_of[fence[0]] != request)
-        return group._replace(fences=frozenset({*other_fences, (order.transaction, order.attempt_ns)}))
+        visible = setup.hide_other_fences(group, order.transaction).fences
+        replaced = {fence for fence in visible if setup.request_of[fence[0]] == request}
+        return group._replace(fences=group.fences - replaced | {(order.transaction, order.attempt_ns)})
     uses_row_time = at in setup.scenario.lagging_groups and not setup.rules.attempt_time_checked
     prepared_time = LAGGING_TIME if uses_row_time else prepared.timestamp_ns
     if prepared_time > order.attempt_ns and setup.rules.withdrawn_time_checked:

@@ -42,6 +42,8 @@ class Scenario(NamedTuple):
     """The groups of an earlier release, which take a withdrawal for an ordinary ABORT or RELEASE."""
     lagging_groups: tuple[int, ...] = ()
     """The groups whose time is so far behind that it never passes a fence."""
+    may_be_replanned: bool = False
+    """Whether the drivers take the layouts of a request for different plans of one payment."""
 
 
 class RunRow(NamedTuple):
@@ -61,7 +63,7 @@ class Group(NamedTuple):
     run_rows: tuple[RunRow, ...] = ()
     """The rows that settlements can name, indexed by position."""
     fences: frozenset[tuple[PlannedTransaction, int]] = frozenset()
-    """The latest fence, as (transaction, time), of every request that the group coordinates."""
+    """The latest fences, as (transaction, time), of the chains and of the single transfers of every request."""
     withdrawn: frozenset[tuple[int, int]] = frozenset()
     """The (request, time) of every withdrawal that the group has applied. Its next prepare has a later time."""
     bindings: frozenset[PlannedTransaction] = frozenset()
@@ -139,17 +141,21 @@ class Setup:
         logged = next((logged for logged in states if logged and name in self.ids[logged.transaction]), None)
         if logged is None and group.bindings:
             logged = next(filter(None, (self.find_binding(group, chain) for chain in self.chains[request])), None)
-        for fenced, time in group.fences if logged is None else ():
-            if self.request_of[fenced] == request:
-                return TransactionState(fenced, State.WITHDRAWN, timestamp_ns=time)
+        fences = [fence for fence in group.fences if self.request_of[fence[0]] == request] if logged is None else ()
+        for fenced, time in sorted(fences, key=lambda fence: (-fence[1], fence[0].leg_count)):
+            return TransactionState(fenced, State.WITHDRAWN, timestamp_ns=time)
         return logged
+
+    def hide_other_fences(self, group: Group, chain: PlannedTransaction) -> Group:
+        """Return a group as a step of `chain` sees it. Chains and single transfers have separate fences."""
+        is_chain = chain.leg_count > 1
+        return group._replace(fences=frozenset(fence for fence in group.fences if (fence[0].leg_count > 1) == is_chain))
 
     def find_binding(self, group: Group, chain: PlannedTransaction) -> TransactionState | None:
         """Return the withdrawn prepare that keeps a transaction from using its id, as that transaction sees it."""
         for bound in group.bindings:
             is_same_chain = (bound.transaction_id, bound.coordinator) == (chain.transaction_id, chain.coordinator)
-            has_same_shape = (bound.leg_count > 1) == (chain.leg_count > 1)
-            if self.ids[chain][0] in self.ids[bound] and not (is_same_chain and has_same_shape):
+            if self.ids[chain][0] in self.ids[bound] and not is_same_chain:
                 return TransactionState(bound, State.RELEASED)
         return None
 

@@ -92,6 +92,25 @@ def other_coordinator() -> Scenario:
     return Scenario("a withdrawn chain is retried with another coordinator", accounts, (chain,), withdrawals_max=1)
 
 
+def other_shape() -> Scenario:
+    """Build a request whose plans are a chain and a single transfer, under one coordinator."""
+    chain = Layout((Leg("a", "b", 3), Leg("a", "b", 2)), plan(((A, B), (A, B))))
+    request = Request("chain", (chain, Layout((Leg("a", "b", 4),), plan(((A, B),)))))
+    title, accounts = "a withdrawn chain is planned again as a single transfer", {(A, "a"): funded(9), (B, "b"): FREE}
+    return Scenario(title, accounts, (request,), withdrawals_max=2, may_be_replanned=True)
+
+
+def blocking_plans() -> Scenario:
+    """Build a request with two plans, of which each can be prepared in one of two participants."""
+    sides = plan(((A, B), (C, B)))
+    layouts = tuple(Layout((Leg("a", "b", amount), Leg("c", "b", 2)), sides) for amount in (3, 1))
+    title, accounts = (
+        "two plans of a request block each other",
+        {(A, "a"): funded(4), (B, "b"): FREE, (C, "c"): funded(4)},
+    )
+    return Scenario(title, accounts, (Request("chain", layouts),), groups=3, withdrawals_max=1, may_be_replanned=True)
+
+
 def changed_remainder() -> Scenario:
     """Build a chain that commits all that is left and spends it, and is planned again after a partial commit."""
     reservation = request("held", Leg("a", "b", 8, RESERVE), sides=((A, B),))
@@ -111,7 +130,7 @@ def changed_remainder() -> Scenario:
 def holding() -> tuple[Scenario, ...]:
     """Return the scenarios in which all invariants must hold."""
     old_releases = old_participant(), old_coordinator(), one_old_participant()
-    bound_ids = refused_chain(), reused_id(), other_coordinator()
+    bound_ids = refused_chain(), reused_id(), other_coordinator(), other_shape(), blocking_plans()
     single_transfers = (
         withdrawn_sweep(),
         withdrawn_run(),

@@ -129,6 +129,7 @@ class World:
         self, own: PlannedTransaction, states: dict[int, TransactionState], facts: DriverContext
     ) -> tuple[StepCommand, ...]:
         """Return the commands that a driver sends if it knows the given states."""
+        facts = facts._replace(may_be_replanned=True) if self.scenario.may_be_replanned else facts
         key = (own, frozenset(states.items()), facts)
         if key not in self._ordered:
             self._ordered[key] = orders(self.rules, own, states, facts)
@@ -178,10 +179,13 @@ class World:
 
     def _heard(self, state: State, at: int, group: Group) -> tuple[Said, ...]:
         """Add a group's current states to the reported ones, because any driver may query them."""
-        return tuple(
-            said if logged is None or (at, logged) in said else said | {(at, logged)}
-            for said, logged in zip(state.said, self.says(group), strict=True)
-        )
+        heard = state.said
+        for visible in {group, *(self.setup.hide_other_fences(group, fenced) for fenced, _ in group.fences)}:
+            heard = tuple(
+                said if logged is None or (at, logged) in said else said | {(at, logged)}
+                for said, logged in zip(heard, self.says(visible), strict=True)
+            )
+        return heard
 
     def says(self, group: Group) -> tuple[TransactionState | None, ...]:
         """Return the state that a group reports for each request's id."""

@@ -56,6 +56,8 @@ for two different transfers.
 15. If a participant has released the plan or recorded its ids as refused, send the coordinator ABORT instead of a
     query. The coordinator normally ignores it and reports its decision. However, a restore can keep the participant's
     record and lose that decision. The participant never prepares again, so the id would otherwise get no outcome.
+16. If two plans of one payment request block each other, withdraw them instead of following rule 5. Otherwise the
+    request would be refused as a reuse of its own id (`engine.core.replanning`).
 """
 
 from bisect import bisect_left
@@ -102,9 +104,12 @@ class DriverContext(NamedTuple):
     """Whether the driver must withdraw the prepares, unless the transaction is already decided or refused."""
     confirmed_digest: bytes = b""
     """The digest of a plan that a group has doubted, and whose amounts the router has since read again."""
+    may_be_replanned: bool = False
+    """Whether the same request may have other rows under the transaction's id (`engine.core.replanning`)."""
 
 
 ROUTER_CONTEXT: Final = DriverContext()
+REPLANNING_CONTEXT: Final = DriverContext(may_be_replanned=True)
 
 
 def record_response(states: MutableMapping[int, TransactionState], group: int, logged: TransactionState | None) -> None:
@@ -222,11 +227,8 @@ def _before_decision(
         None,
     )
     if conflicting_state is not None:
-        return (
-            []
-            if _may_be_decided(transaction.transaction_id, states)
-            else [_conflict_command(transaction, conflicting_state)]
-        )
+        may_wait = _may_be_decided(transaction.transaction_id, states)
+        return [] if may_wait else _end_conflict(transaction, conflicting_state, prepared_states, context)
     refused_states = [logged_state for logged_state in same_plan if logged_state.state is State.REFUSED]
     if not refused_states and is_superseded(transaction, states):
         prepared_groups = (group for group in transaction.participants if _is_prepared(states.get(group), transaction))
@@ -297,11 +299,18 @@ def _may_be_decided(chain_id: bytes, states: Mapping[int, TransactionState]) -> 
     )
 
 
-def _conflict_command(transaction: PlannedTransaction, conflicting_state: TransactionState) -> StepCommand:
-    """Return the ABORT step that refuses a transaction because a different transfer has taken one of its ids."""
+def _end_conflict(
+    transaction: PlannedTransaction,
+    conflicting_state: TransactionState,
+    prepared_states: list[TransactionState],
+    context: DriverContext,
+) -> list[StepCommand]:
+    """Return the steps for a transaction of which a different transfer has taken an id (rules 5 and 16)."""
+    if context.may_be_replanned and conflicting_state.state is State.RESERVED:
+        return [build_fence_step(transaction, prepared_states)] if prepared_states else []
     conflicts = enumerate(conflict_outcomes(transaction, conflicting_state.transaction))
     leg, reason = next(pair for pair in conflicts if pair[1] is not Outcome.CHAIN_FAILED)
-    return _abort_command(transaction, reason, leg)
+    return [_abort_command(transaction, reason, leg)]
 
 
 def first_refusal(refusals: Iterable[tuple[int, int]]) -> tuple[int, int]:

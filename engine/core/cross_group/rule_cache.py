@@ -9,6 +9,7 @@ from collections.abc import Hashable, Mapping, Sequence
 from typing import Final
 
 from engine.core.cross_group.driver import (
+    REPLANNING_CONTEXT,
     ROUTER_CONTEXT,
     DriverContext,
     build_decide_step,
@@ -35,7 +36,7 @@ class RuleCache:
         self, own: PlannedTransaction, states: Mapping[int, TransactionState], context: DriverContext
     ) -> tuple[TransactionState | None, Sequence[StepCommand]]:
         """Return the decision if it may be reported, and the steps to send next."""
-        key = _build_key(own, states) if context is ROUTER_CONTEXT else None
+        key = _build_key(own, states) if context is ROUTER_CONTEXT or context is REPLANNING_CONTEXT else None
         if (choice := self._choices.get(key)) is None:
             decision, new_commands = reportable_decision(own, states), next_steps(own, states, context)
             if key is not None:

@@ -25,11 +25,12 @@ compare the same two numbers. A prepare whose driver did not know the fence can 
 3 and 4. `tests/model` checks this with the switches `fences_checked`, `earliest_prepare_named`, `fences_named`,
 `withdrawn_time_checked`, `attempt_time_checked`, `withdrawn_ids_bound` and `released_chains_aborted`.
 
-**The ids stay bound.** After step 3, the ids are unused only for a chain with the same first id and coordinator. Every
-other transaction finds the chain in the state RELEASED, and its driver has the chain aborted. This is needed because
-drivers treat a group's other transaction as permanent. Suppose that group 0 has prepared chain x, and is also the
-coordinator of a different transfer with the id x. That transfer's driver sees the chain in group 0, and sends RELEASE
-to its own participant. If group 0 could post the transfer after withdrawing the chain, it would create money.
+**The ids stay bound.** After step 3, the ids are unused only for a transaction with the same first id and coordinator,
+which may have other legs. Every other transaction finds the chain in the state RELEASED, and its driver has the chain
+aborted. This is needed because drivers treat a group's other transaction as permanent. Suppose that group 0 has
+prepared chain x, and is also the coordinator of a different transfer with the id x. That transfer's driver sees the
+chain in group 0, and sends RELEASE to its own participant. If group 0 could post the transfer after withdrawing the
+chain, it would create money.
 
 **A retry keeps its first coordinator.** After a group was added, a router may plan the retry with another coordinator.
 Its driver then meets the bound ids, and changes the plan to the first coordinator, which may no longer own any of the
@@ -64,13 +65,21 @@ def omit_fences(states: Mapping[int, TransactionState]) -> dict[int, Transaction
     return {group: logged for group, logged in states.items() if logged.state is not State.WITHDRAWN}
 
 
-def find_bound_coordinator(own: PlannedTransaction, states: Mapping[int, TransactionState]) -> int | None:
-    """Return another coordinator if all reported states could be withdrawn prepares of `own`'s transfers under it."""
+def is_attempt_of(other: PlannedTransaction, own: PlannedTransaction, *, may_be_replanned: bool) -> bool:
+    """Return whether a logged transaction can be an attempt of the same request as `own`."""
+    return other.transaction_id == own.transaction_id if may_be_replanned else has_same_transfers(other, own)
+
+
+def find_bound_coordinator(
+    own: PlannedTransaction, states: Mapping[int, TransactionState], *, may_be_replanned: bool = False
+) -> int | None:
+    """Return another coordinator if all reported states could be withdrawn prepares of `own`'s request under it."""
     coordinators = {logged.transaction.coordinator for logged in states.values()}
     if len(coordinators) != 1 or own.coordinator in coordinators:
         return None
     may_be_withdrawn = all(
-        logged.state is State.RELEASED and has_same_transfers(logged.transaction, own) for logged in states.values()
+        logged.state is State.RELEASED and is_attempt_of(logged.transaction, own, may_be_replanned=may_be_replanned)
+        for logged in states.values()
     )
     return coordinators.pop() if may_be_withdrawn else None
 

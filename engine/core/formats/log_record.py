@@ -94,7 +94,9 @@ write version 23 or 24 for all transfers, account commands and ordinary steps. U
     A condition waits only for amounts that could change its result, and locks one side (`engine.core.conditions`).
     Rows may have the options of `engine.core.scheme_options`, and a REMAINDER leg may cap its part of a payment.
 24. The rules of version 23. Leaders write it after their group has reached format level 13. PAYMENTS records need it.
-    An ANNOTATIONS record also lists the leaves of its copies (`engine.storage.annotations.tables`).
+    An ANNOTATIONS record also lists the leaves of its copies (`engine.storage.annotations.tables`). A caller can have
+    the flags of `engine.core.replanning`, and the ids of a withdrawn prepare are free for a chain and for a single
+    transfer alike (`engine.core.cross_group.withdrawal`).
 """
 
 import struct
@@ -108,6 +110,7 @@ import numpy.typing as npt
 import xxhash
 
 from engine.core.formats.records import RECORD_BYTES, Words, as_words
+from engine.core.replanning import WITHHOLDING_FLAGS
 
 FORMAT_VERSION: Final = 3
 IN_DOUBT_RULES: Final = 2
@@ -240,6 +243,8 @@ class Caller(NamedTuple):
     """Whether the transfers after a redirected transfer are left without outcomes too. It requires `is_in_order`."""
     has_unclaimed_ids: bool = False
     """Whether a transfer is left without an outcome if its id has a claim (`engine.core.cross_group.id_claims`)."""
+    plan_flags: int = 0
+    """The caller's `WITHHOLDING_FLAGS`."""
 
 
 class LogRecord(NamedTuple):
@@ -296,10 +301,10 @@ def encode_log_record(
     """
     row_pieces = (rows,) if isinstance(rows, (bytes, bytearray, memoryview)) else rows
     table, names = bytearray(), bytearray()
-    for first_row, count, identity, first_seen_ns, attempt, in_order, tentative, unrouted, unclaimed in callers:
+    for first_row, count, identity, first_seen_ns, attempt, in_order, tentative, unrouted, unclaimed, plan in callers:
         name = identity.encode()
         names += name
-        flags = IN_ORDER * in_order | TENTATIVE * tentative | UNROUTED * unrouted | UNCLAIMED * unclaimed
+        flags = IN_ORDER * in_order | TENTATIVE * tentative | UNROUTED * unrouted | UNCLAIMED * unclaimed | plan
         table += CALLER.pack(first_row, count, min(attempt, 0xFFFF), len(name), flags, first_seen_ns)
     padding = -(len(table) + len(names)) % 8
     header = HEADER.pack(
@@ -434,8 +439,8 @@ def read_parts(preamble: bytes | memoryview) -> tuple[int, int, int]:
 
 
 def list_ordered_ranges(preamble: bytes) -> list[tuple[int, int, int]]:
-    """Return the first row, the row count and the flags of each caller whose rows must stay in order."""
-    return list_flagged_ranges(preamble, IN_ORDER)
+    """Return the first row, the row count and the flags of each caller whose flags the kernel reads."""
+    return list_flagged_ranges(preamble, IN_ORDER | WITHHOLDING_FLAGS)
 
 
 def list_flagged_ranges(preamble: bytes, flag: int) -> list[tuple[int, int, int]]:
@@ -490,6 +495,7 @@ def read_callers(preamble: bytes | memoryview) -> tuple[Caller, ...]:
                 bool(flags & TENTATIVE),
                 bool(flags & UNROUTED),
                 bool(flags & UNCLAIMED),
+                flags & WITHHOLDING_FLAGS,
             )
         )
         name_offset += name_bytes

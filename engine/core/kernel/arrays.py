@@ -128,6 +128,8 @@ ISOLATION_RULES: Final = np.uint64(log_record.ISOLATION_RULES)
 ROUTE_RULES: Final = np.uint64(log_record.ROUTE_RULES)
 FAR_TIME_RULES: Final = np.uint64(log_record.FAR_TIME_RULES)
 PAYMENT_RULES: Final = np.uint64(log_record.PAYMENT_RULES)
+STORED_PAYMENT_RULES: Final = np.uint64(log_record.STORED_PAYMENT_RULES)
+IN_ORDER: Final = np.uint64(log_record.IN_ORDER)
 TENTATIVE: Final = np.uint64(log_record.TENTATIVE)
 UNROUTED: Final = np.uint64(log_record.UNROUTED)
 
@@ -260,7 +262,7 @@ class WorkArrays(NamedTuple):
     come first, and then the batch's `n` rows.
     """
     ordered_ranges: U64Array
-    """The ranges of the batch whose transfers must be applied in the order in which their caller sent them.
+    """The ranges of the batch whose caller has the flag `IN_ORDER`, or a flag of `engine.core.replanning`.
 
     Each of the `r` ranges holds the first record, the length and the caller's flags, in ascending order. Shape (r, 3).
     """

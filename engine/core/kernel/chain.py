@@ -44,10 +44,12 @@ from engine.core.kernel.constants import (
     OUTCOME_ACCOUNT_UPDATED,
     OUTCOME_CHAIN_FAILED,
     OUTCOME_ID_REUSED_WITH_DIFFERENT_CHAIN,
+    OUTCOME_WITHDRAWN,
     STATE_NONE,
     STATE_RELEASED,
 )
 from engine.core.kernel.preventions import index_prevention
+from engine.core.kernel.replanning import is_outdated
 from engine.core.kernel.reservations import (
     COMMITTED,
     POSITION,
@@ -153,7 +155,9 @@ def apply_new_chain(tables: LedgerTables, work: WorkArrays, start: I64, end: I64
         if refusal != ACCEPTED:
             if refusal & _PROVISIONAL == ZERO and is_tentative(work, start):
                 refusal |= IN_DOUBT_BIT
-            if refusal & _PROVISIONAL != ZERO:
+            if refusal & _PROVISIONAL == ZERO and is_outdated(work, record_index, refusal, False):
+                refusal = OUTCOME_WITHDRAWN
+            if refusal & _PROVISIONAL != ZERO or refusal == OUTCOME_WITHDRAWN:
                 _discard_chain(tables, work, start, end, row_index, record_index, refusal)
                 return row_index
             store_and_index_row(tables, work, record_index, leg_row, refusal, leg, group)
@@ -256,11 +260,15 @@ def _discard_chain(
     """Roll back a chain of linked transfers without storing it, so that its ids stay unused for a retry.
 
     This applies if the failed transfer depends on an undecided cross-group transaction, or if this group's bucket of a
-    split account is underfunded.
+    split account is underfunded. A chain with an outdated plan gets the `refusal` WITHDRAWN as its result.
     """
     roll_back(tables, work)
     for record_index in range(failed_index - 1, start - 1, -1):
         remove_from_id_table(work, work.hashes[record_index], row_index + record_index - start)
+    if refusal == OUTCOME_WITHDRAWN:
+        for record_index in range(start, end):
+            write_unstored_result(work, record_index, refusal, tables.counters[GROUP])
+        return
     in_doubt = refusal & IN_DOUBT_BIT != ZERO
     is_waiting = (in_doubt or work.counts[RULES_VERSION] >= BUCKET_RULES) and activate_wait_table(work, start)
     for record_index in range(start, end):

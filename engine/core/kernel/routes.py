@@ -56,6 +56,7 @@ from engine.core.kernel.arrays import (
     ACCOUNT_REMOTE,
     CHAIN_ROUTING,
     GROUP,
+    IN_ORDER,
     UNROUTED,
     LedgerTables,
     WorkArrays,
@@ -198,7 +199,7 @@ def write_redirects(tables: LedgerTables, work: WorkArrays, start: I64, end: I64
     next_index, ranges = end, work.ordered_ranges
     for range_index in range(len(ranges)):
         range_end = np.int64(ranges[range_index, 0] + ranges[range_index, 1])
-        if np.int64(ranges[range_index, 0]) <= start < range_end:
+        if np.int64(ranges[range_index, 0]) <= start < range_end and ranges[range_index, 2] & IN_ORDER != ZERO:
             if redirect == OFF_ROUTE or ranges[range_index, 2] & UNROUTED != ZERO:
                 next_index = max(end, min(range_end, np.int64(len(work.batch))))
             break

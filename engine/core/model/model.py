@@ -6,7 +6,7 @@ with the kernel. Like `engine.core.apply.batch.apply_events`, it returns results
 
 import heapq
 import struct
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from engine.core.accounts.limit_zones import LimitZone, with_zone
@@ -18,7 +18,14 @@ from engine.core.conditions import is_condition
 from engine.core.cross_group.bounded_legs import is_variable
 from engine.core.cross_group.id_claims import CLAIM_BYTES, FIELD_CONFLICTS
 from engine.core.cross_group.suspended_deadlines import SUSPENDED_DEADLINE_NS, SuspendDeadlines
-from engine.core.formats.log_record import BUCKET_RULES, IN_DOUBT_RULES, PAYMENT_RULES, ROUTE_RULES, TENTATIVE_RULES
+from engine.core.formats.log_record import (
+    BUCKET_RULES,
+    IN_DOUBT_RULES,
+    PAYMENT_RULES,
+    ROUTE_RULES,
+    STORED_PAYMENT_RULES,
+    TENTATIVE_RULES,
+)
 from engine.core.formats.record_objects import Event, pack, unpack
 from engine.core.formats.records import DEPENDENT_KINDS, AccountFlag, Flag, Kind
 from engine.core.model.prepared_legs import check_waits, defer_stop_refusal, is_control
@@ -26,6 +33,7 @@ from engine.core.model.routes import Route, RouteRules
 from engine.core.model.rules import InDoubt, Underfunded, is_internal_account
 from engine.core.model.state import ModelAccount, RecordedChain, StoredRecord
 from engine.core.outcomes import Outcome, ResultFlag
+from engine.core.replanning import is_outdated
 from engine.core.settings import Settings, SlotCutover, check_change, list_slot_owners
 from engine.core.settings_change import MoveSlots, SettingsChange, apply_settings_change, record_change_position
 from engine.core.split.buckets import PAUSED_FLAG, PAUSING_FLAG, RESUMING_FLAG
@@ -101,6 +109,10 @@ class Model(RouteRules):
         """The first claim of each id (`engine.core.cross_group.id_claims`)."""
         self.unclaimed_rows: Collection[int] = ()
         """The indexes of the next log record's rows whose senders have not claimed their ids."""
+        self.plan_flags: Mapping[int, int] = {}
+        """The caller flags of `engine.core.replanning` for the next log record's rows, by index."""
+        self._first_row = 0
+        """The index of the chain or step that is being applied."""
 
     # ---- One log record ----
 
@@ -143,7 +155,7 @@ class Model(RouteRules):
         ended_range = range(0)
         for chain_index, events in enumerate(chains):
             own_range = next((ordered_range for ordered_range in in_order if len(results) in ordered_range), None)
-            self._waiting_events = waiting_by_range.get(own_range, [])
+            self._waiting_events, self._first_row = waiting_by_range.get(own_range, []), len(results)
             self._is_tentative = self.rules >= TENTATIVE_RULES and any(len(results) in rows for rows in tentative)
             # The id of a BUCKET record is never looked up, so it always counts as unused.
             unused_ids = (leg.id for leg in events if leg.kind == Kind.BUCKET or self._find_holder(leg.id) is None)
@@ -300,6 +312,11 @@ class Model(RouteRules):
         """Return whether the chain at a row is unclaimed, and would take an id that has a claim."""
         return row in self.unclaimed_rows and any(unused_id in self.claims for unused_id in unused_ids)
 
+    def withholds(self, event: Event, refusal: Outcome | None, *, is_participant: bool) -> bool:
+        """Return whether the refusal of a leg of the current chain or step may rest on an outdated plan."""
+        flags = self.plan_flags.get(self._first_row, 0) if self.rules >= STORED_PAYMENT_RULES else 0
+        return refusal is not None and is_outdated(flags, event.kind, refusal, is_participant=is_participant)
+
     def _find_holder(self, transfer_id: bytes) -> StoredRecord | None:
         return self.bound_ids.get(transfer_id) or self.history.get(transfer_id)
 
@@ -368,10 +385,12 @@ class Model(RouteRules):
                 refusal = check_waits(self, event, self.amount_to_move(event) if amount is None else amount)
             if self._is_tentative and isinstance(refusal, Outcome):
                 refusal = InDoubt(refusal)
-            if isinstance(refusal, Underfunded | InDoubt):
+            if isinstance(refusal, Underfunded | InDoubt) or self.withholds(event, refusal, is_participant=False):
                 self._restore(accounts, originals)
                 self._discard_chain(chain)
                 self.chain_totals.clear()
+                if not isinstance(refusal, Underfunded | InDoubt):
+                    return [ModelResult(NO_POSITION, 0, Outcome.WITHDRAWN, 0, self.group)] * len(events)
                 flag = ResultFlag.SHORT if isinstance(refusal, Underfunded) else ResultFlag.IN_DOUBT
                 return [ModelResult(len(chain.legs), refusal.reason, 0, flag, self.group)] * len(events)
             record = self._store(event, chain, refusal, amount)

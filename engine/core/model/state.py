@@ -43,6 +43,8 @@ class RecordedChain:
 
     If so, only its new transfers are stored, each as CHAIN_FAILED.
     """
+    rules: int = 0
+    """For a cross-group transaction, the format version of the log record that stored it."""
 
 
 class LegPlacement(NamedTuple):

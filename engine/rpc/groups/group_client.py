@@ -1007,6 +1007,8 @@ IDS_CLAIMED: Final = ("ids-claimed", "yes")
 """The metadata entry by which a router states that it has claimed a request's ids
 (`engine.core.cross_group.id_claims`).
 """
+PLAN_FLAGS_KEY: Final = "plan-flags"
+"""The metadata key for the `engine.core.replanning.PlanFlag` bits of a request's transfers, in decimal digits."""
 LIMITED_CALLER: Final = ("limited-caller", "yes")
 """Marks an event stream that a router opens for a caller who may not read all accounts."""
 SEARCHES_ORIGINALS: Final = ("searches-originals", "yes")
@@ -1050,6 +1052,11 @@ _READ_METHOD_PREFIXES: Final = ("Audit", "Get", "List", "Read", "Report", "Sum")
 def is_read_only(method: str) -> bool:
     """Return whether an RPC is read-only, judging by the prefix of its name."""
     return method.rpartition("/")[2].startswith(_READ_METHOD_PREFIXES)
+
+
+def plan_metadata(plan_flags: int) -> Metadata:
+    """Return the metadata that carries some bits of `engine.core.replanning.PlanFlag`."""
+    return ((PLAN_FLAGS_KEY, str(plan_flags)),) if plan_flags else ()
 
 
 def epoch_metadata(epoch: int) -> Metadata:

@@ -9,6 +9,7 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 from google.protobuf.message import Message
+from msgspec.structs import replace
 
 from engine.access.callers import apply_caller_limits, limit_short_calls
 from engine.core.accounts.velocity_limits import find_limit_commands, names_velocity_limits
@@ -231,6 +232,10 @@ class PostingServicer:
         """Post one batch of transfers. The request and response are serialized protobuf messages."""
         return self._post_batch(data, context, deadline_s(context, self._post_timeout_s), None, None)
 
+    def post_planned(self, data: bytes, context: Context, deadline: float, plan_flags: int) -> Awaitable[bytes]:
+        """Serve PostTransfers for this node's own payments, with the flags of `engine.core.replanning`."""
+        return self._post_batch(data, context, deadline, None, None, plan_flags)
+
     async def StreamTransfers(self, context: Context) -> None:  # noqa: N802
         """Post a pipelined stream of batches.
 
@@ -298,9 +303,17 @@ class PostingServicer:
         )
 
     async def _post_batch(
-        self, data: bytes, context: Context, deadline: float, priority: Priority | None, count: CountResults | None
+        self,
+        data: bytes,
+        context: Context,
+        deadline: float,
+        priority: Priority | None,
+        count: CountResults | None,
+        plan_flags: int = 0,
     ) -> bytes:
-        request = read_post_request(self._replica, data, context, *check_sender(self._replica, context, priority))
+        metadata, caller = check_sender(self._replica, context, priority)
+        caller = replace(caller, plan_flags=plan_flags) if plan_flags else caller
+        request = read_post_request(self._replica, data, context, metadata, caller)
         turns, sender = self._replica.pipeline.turns, name_sender(request.sender, context)
         arrived_s = turns.begin_post(sender)
         try:

@@ -210,7 +210,8 @@ class StepCall:
             replica.settings()
             raise CallFailed(replica.not_leader_fault())
         if not messages:
-            caller = Caller(identity, clamp_attempt(request.attempt), epoch=request.placement_epoch or None)
+            attempt, epoch = clamp_attempt(request.attempt), request.placement_epoch or None
+            caller = Caller(identity, attempt, epoch=epoch, plan_flags=sender.plan_flags)
             self._start_part(StepsPart(replica, caller, sender, self._deadline_s), rows, request.steps)
             return
         if (refusal := replica.pipeline.refusal) is not None and refusal.reason in _LEADER_REASONS:
@@ -252,6 +253,7 @@ class StepCall:
             if len(identities) > 1
             else (),
             never_waits=True,
+            plan_flags=message.plan_flags,
             texts=read_texts(texts) if (texts := message.texts) else NO_TEXTS,
         )
         sender = RequestMetadata(

@@ -40,6 +40,7 @@ from engine.core.cross_group.step_responses import (
 )
 from engine.core.formats.records import CREDIT, DEBIT, FOLLOWED
 from engine.core.outcomes import Outcome
+from engine.core.replanning import PlanFlag
 from engine.core.settings import ChainRouting
 from engine.rpc.faults import CallFailed, Reason, invalid
 from engine.service.callers import get_chain_routing
@@ -95,7 +96,7 @@ def has_obstacle(replica: Replica, write: Steps) -> bool:
     if recalls.buckets.has_buckets:
         if recalls.pending_steps or recalls.needs_attention(record.rows):
             return True
-        if caller.epoch is not None and mask_outdated_chains(replica, record) is not None:
+        if mask_outdated_chains(replica, record, caller) is not None:
             return True
     if caller.never_waits and _is_probable_retry(replica, record):
         return True
@@ -112,7 +113,7 @@ async def handle_steps(
     """
     await replica.wait_for_accounts(deadline_s)
     replica.require_leader()
-    if caller.epoch is not None and (is_outdated := mask_outdated_chains(replica, record)) is not None:
+    if (is_outdated := mask_outdated_chains(replica, record, caller)) is not None:
         outcomes = StepBatchResult(build_provisional_responses(len(is_outdated), IN_DOUBT), 0)
         outcomes.answers.entries["reason"] = Outcome.ACCOUNT_IS_SPLIT
         if is_outdated.all():
@@ -333,15 +334,17 @@ def _accepts(stored: StepResponses, record: StepRecord) -> npt.NDArray[np.bool_]
     return is_accepted
 
 
-def mask_outdated_chains(replica: Replica, record: StepRecord) -> Mask | None:
+def mask_outdated_chains(replica: Replica, record: StepRecord, caller: Caller) -> Mask | None:
     """Return a mask of the RESERVE steps of chains that belong in a single group, or None if there are none.
 
     Such a step comes from a router that has missed a split. If this group refused the step, reads would show that
     refusal, although a retry through another router would skip this group and could be posted. This is not part of the
     kernel's route rule, because a recovery worker must be able to finish a chain that was prepared under the old plan.
     """
-    steps, rows = record.steps, record.rows
-    if len(steps) == len(rows) or get_chain_routing(replica) is not ChainRouting.ON:
+    steps, rows, is_routed = record.steps, record.rows, caller.epoch is not None
+    if len(steps) == len(rows) or not is_routed or caller.plan_flags & PlanFlag.HOME_ROUTE:
+        return None
+    if get_chain_routing(replica) is not ChainRouting.ON:
         return None
     ledger_state, is_anchor = replica.machine.ledger_state, np.zeros((len(rows), 2), np.bool_)
     groups = np.empty(len(steps), np.int64)

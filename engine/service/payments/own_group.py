@@ -1,7 +1,6 @@
 """Lets a node serve the payments of its own group, without a router."""
 
 from collections.abc import Awaitable, Callable, Sequence
-from typing import cast
 
 import numpy as np
 
@@ -21,9 +20,7 @@ from engine.rpc.faults import (
     fault_from_status,
     with_item_index,
 )
-from engine.rpc.groups.group_client import TENTATIVE_POST, epoch_metadata
-from engine.rpc.grpc.server import Context, UnaryHandler
-from engine.rpc.read_batches.internal_reads import InternalContext
+from engine.rpc.grpc.server import Context
 from engine.rpc.tcp_transport.frames import READ_PAYMENTS
 from engine.service.callers import build_router_fault
 from engine.service.payments.log_writer import PaymentLogWriter
@@ -32,11 +29,14 @@ from engine.service.reading.statements import StatementReader
 from engine.service.replica import Replica
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest, PostTransfersResponse
 
+type PostPlanned = Callable[[bytes, Context, float, int], Awaitable[bytes]]
+"""A handler of PostTransfers that also takes a deadline and plan flags."""
+
 
 class OwnGroup:
     """The payment log of a replica's group. Implements `PaymentCluster`. Use it only on the event loop."""
 
-    def __init__(self, replica: Replica, statements: StatementReader, post_transfers: UnaryHandler) -> None:
+    def __init__(self, replica: Replica, statements: StatementReader, post_transfers: PostPlanned) -> None:
         self._post_transfers = post_transfers
         self._replica, self.writer = replica, PaymentLogWriter(replica)
         self.reader = PaymentStateReader(replica, statements, self.writer)
@@ -61,9 +61,10 @@ class OwnGroup:
         return await (self.reader if method == READ_PAYMENTS else self.writer).serve(operations, deadline_s)
 
     async def post(self, rows: Rows, attempt: int, deadline_s: float, context: Context) -> PostedRows:
-        """Post rows with this node's handler of PostTransfers, which keeps the deadline of `context`."""
+        """Post rows with this node's handler of PostTransfers."""
         request = PostTransfersRequest(packed=rows.packed, attempt=attempt, texts=packed_texts(rows.texts))
-        response = PostTransfersResponse.FromString(await self._post_transfers(request.SerializeToString(), context))
+        data = await self._post_transfers(request.SerializeToString(), context, deadline_s, rows.plan_flags)
+        response = PostTransfersResponse.FromString(data)
         faults = [
             with_item_index(fault_from_status(item.status) or INTERNAL_ERROR, item.index) for item in response.faults
         ]
@@ -73,19 +74,11 @@ class OwnGroup:
             moved, _ = start_moved_amounts(rows.to_batch().words, results, None)
         return BatchResponse(results, faults, [(item.group, item.log_index) for item in response.log_indexes]), moved
 
-    async def post_tentatively(
-        self, rows: Rows, attempt: int, deadline_s: float, context: Context
-    ) -> PostedRows | None:
-        """Post a chain as a router's tentative request would, if this is the only group."""
-        if (settings := self._replica.settings()).only_group is None:
-            return None
-        metadata = *(context.invocation_metadata() or ()), *epoch_metadata(settings.placement_epoch), TENTATIVE_POST
-        try:
-            return await self.post(rows, attempt, deadline_s, cast(Context, InternalContext(deadline_s, metadata)))
-        except CallFailed as error:
-            if error.fault.reason != Reason.PLACEMENT_STALE:
-                raise
-            return None
+    async def claim(self, rows: Rows, deadline_s: float, context: Context) -> bool:
+        """Claim nothing, because the only group sees every id. With several groups, only a router can claim ids."""
+        if self._replica.settings().only_group is None:
+            raise CallFailed(build_router_fault(self._replica))
+        return True
 
     def build_timeout_fault(self, group: int) -> Fault:
         """Return the fault of an operation that has run out of time."""

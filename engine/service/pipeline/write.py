@@ -29,6 +29,7 @@ from engine.core.formats.log_record import RecordKind
 from engine.core.formats.records import KIND_BYTE, RECORD_BYTES, Kind, Words
 from engine.core.formats.tagged_settings import AccountSettings, encode_tagged_settings
 from engine.core.ledger_state import LedgerState
+from engine.core.replanning import WITHHOLDING_FLAGS
 from engine.messages.texts import NO_TEXTS, Texts
 from engine.rpc.faults import (
     MONEY_MAY_HAVE_MOVED,
@@ -115,6 +116,8 @@ class Caller(msgspec.Struct, frozen=True):
     """Whether the sender routes by a placement and can follow a redirect. It affects no safety check in the kernel."""
     has_unclaimed_ids: bool = False
     """Whether no router has claimed the ids, so that this group checks them (`engine.core.cross_group.id_claims`)."""
+    plan_flags: int = 0
+    """The bits of `engine.core.replanning.PlanFlag` for the batch's transfers."""
 
     @property
     def is_recovery_worker(self) -> bool:
@@ -307,7 +310,8 @@ def list_callers(slices: Iterable[Slice]) -> list[LoggedCaller]:
     for piece in slices:
         caller, is_in_order = piece.write.caller, piece.is_in_order
         is_unrouted = is_in_order and not caller.is_router and caller.route_check is RouteCheck.IN_KERNEL
-        flags = is_in_order, is_in_order and caller.is_tentative, is_unrouted, caller.has_unclaimed_ids
+        plan_flags = caller.plan_flags & WITHHOLDING_FLAGS
+        flags = is_in_order, is_in_order and caller.is_tentative, is_unrouted, caller.has_unclaimed_ids, plan_flags
         for identity, count in piece.ranges:
             if count:
                 entries.append(

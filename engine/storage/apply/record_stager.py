@@ -277,6 +277,8 @@ class RecordStager:
         record, ledger_state = staged.record, self._ledger_state
         self._allocate_buffer(staged)
         (steps, work, arrays, ids, _, amounts), payload, kinds = self._decode_steps(record, staged.buffer)
+        if ranges := list_ordered_ranges(record.preamble):
+            work = work._replace(ordered_ranges=np.array(ranges, np.uint64))
         staged.steps = StagedSteps(steps, work, arrays, payload)
         if kinds & ~_STEP_KINDS or not self._is_small(staged):
             return None

@@ -1,12 +1,17 @@
 """Answers queries about the open cross-group transactions and the overdue reservations of one group."""
 
+from functools import reduce
+from operator import or_
+
 import numpy as np
 import numpy.typing as npt
 
 from engine.core.caller_names import find_original_caller
 from engine.core.cross_group.states import State
+from engine.core.formats.log_record import list_ordered_ranges
 from engine.core.formats.records import Words
 from engine.core.ledger_state import LedgerState
+from engine.core.replanning import WITHHOLDING_FLAGS
 from engine.storage.cross_group.open_transactions import (
     AccountTransactionFinder,
     OpenReferences,
@@ -102,11 +107,19 @@ class OpenTransactionQueries:
         """Return the details of the referenced transactions that are still open, in the order given."""
         return self._add_callers(self._lister.describe(references))
 
+    def _read_plan_flags(self, position: int) -> int:
+        """Return the plan flags of all callers in a row's log record, because the row's own caller can be unknown."""
+        preamble = self._state_reader.locate_row(position)[0].preamble
+        return reduce(or_, (flags for *_, flags in list_ordered_ranges(preamble)), 0) & WITHHOLDING_FLAGS
+
     def _add_callers(self, transactions: list[OpenTransaction]) -> list[OpenTransaction]:
         """Give each prepared transaction in the list the caller of its prepare, and return the list."""
         indexes = [index for index, stored in enumerate(transactions) if stored.stored_state.state is State.RESERVED]
         if indexes:
             positions = np.array([transactions[index].position for index in indexes], np.uint64)
             for index, name in zip(indexes, read_caller_names(self._journal, positions), strict=True):
-                transactions[index] = transactions[index]._replace(caller=find_original_caller(name))
+                stored = transactions[index]
+                transactions[index] = stored._replace(
+                    caller=find_original_caller(name), plan_flags=self._read_plan_flags(stored.position)
+                )
         return transactions

@@ -56,6 +56,8 @@ class OpenTransaction(NamedTuple):
     """The legs of a long chain whose reservations are overdue. `stored_state` then has no reservations."""
     caller: str = ""
     """The caller that has sent a prepared transaction. It is set only for a recovery worker, if it is known."""
+    plan_flags: int = 0
+    """For a recovery worker, the flags of `engine.core.replanning` that any caller in the prepare's log record has."""
 
 
 def list_open_transaction_ages(ledger_state: LedgerState) -> Words:

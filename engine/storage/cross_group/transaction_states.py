@@ -29,6 +29,7 @@ from engine.core.cross_group.plan import (
 from engine.core.cross_group.states import ReservationState, State, Step, TransactionState
 from engine.core.cross_group.step_record import StepRecord, read_resolved_legs
 from engine.core.cross_group.step_responses import STEP_RESERVATION
+from engine.core.formats.log_record import STORED_PAYMENT_RULES, read_parts
 from engine.core.formats.records import (
     AMOUNT,
     ID,
@@ -362,12 +363,14 @@ class TransactionStateReader:
     def is_same_chain(self, position: int, step: np.void) -> bool:
         """Return whether a step, of dtype `STEP`, has the id and the coordinator of the row at `position`.
 
-        Either both must belong to chains, or both to single transfers.
+        Before log record 24, either both must belong to chains, or both to single transfers.
         """
         stored = self._find_step_at(position)
         if stored is None or stored["chain_id"].tobytes() != step["chain_id"].tobytes():
             return False
-        return bool(stored["decider"] == step["decider"] and (stored["legs"] > 1) == (step["legs"] > 1))
+        has_any_shape = read_parts(self.locate_row(position)[0].preamble)[1] >= STORED_PAYMENT_RULES
+        has_same_shape = (stored["legs"] > 1) == (step["legs"] > 1)
+        return bool(stored["decider"] == step["decider"] and (has_any_shape or has_same_shape))
 
     def read_fence_ns(self, position: int, step: np.void) -> int:
         """Return the fence that the withdrawn row at a journal position sets for a step's transaction, or 0."""

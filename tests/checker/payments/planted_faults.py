@@ -28,7 +28,9 @@ PLANTED_FAULTS: Final[Mapping[str, Mapping[str, object]]] = {
         "engine.payments.changes.PlannedChange._read_terms": _give_each_leg_a_destination
     },
     "balancing-divides-the-stated-amount": {"engine.payments.new_payments._apply_funds": lambda request, _: request},
-    "outdated-funds-are-refused": {"engine.payments.payment_call.PaymentCall.send_tentatively": _do_nothing},
+    "outdated-legs-are-refused": {"engine.service.pipeline.write.WITHHOLDING_FLAGS": 0},
+    "recovery-refuses-outdated-legs": {"engine.storage.cross_group.open_queries.WITHHOLDING_FLAGS": 0},
+    "new-legs-claim-their-ids": {"router.posting.batch._REPLANNED": 0},
     "open-plans-are-ignored": {f"{_STATE_READER}._read_open_plan": lambda *_: None},
     "plans-are-not-stored": {"engine.payments.changes.append_plan": _do_nothing},
     "retry-ignores-its-first-attempt": {

@@ -7,8 +7,7 @@ correctly. These rules say whether it was the right chain:
 2. A refused request is repeated with the amounts of `model`, on a copy of the ledger. That copy must refuse it too.
 3. A rejected request must be invalid in some state between its start and its response.
 
-A race between later requests excuses nothing. A transfer from PostTransfers can excuse the refusal of a later request.
-A race for the sources of a balancing payment can excuse its refusal only in a cluster of several groups.
+No race excuses a refusal. A balancing payment may divide the funds of an earlier moment of its request.
 """
 
 from collections import Counter
@@ -55,10 +54,9 @@ class StoredPayment(NamedTuple):
     side_legs: Chain
     """The posted transfers of the request outside its chain, such as the other sources of an extension."""
     is_contested: bool
-    """Whether a concurrent transfer can have outdated what the server has read, as the manual allows."""
+    """Whether a concurrent transfer can have changed what the server has read."""
     has_split_source: bool
     """Whether a source is a split account, whose balance no condition can protect from a concurrent transfer."""
-    has_several_groups: bool
 
 
 class PaymentState(NamedTuple):
@@ -91,7 +89,7 @@ class PaymentRules:
             return predict_response(model, item)
         request, before = payment.request, self._list_followed_parts(model, payment.request)
         problems = [*_check_conditions(model, payment), *(() if request.of else _check_new_payment(model, payment))]
-        if request.of and not payment.result.is_posted and not payment.is_contested:
+        if request.of and not payment.result.is_posted:
             problems += self._check_refusal(model, payment, before)
         response = predict_response(model, item)
         if request.of and payment.result.is_posted and response.startswith(POSTED):
@@ -312,7 +310,7 @@ def _check_new_payment(model: LedgerModel, payment: StoredPayment) -> Iterator[s
         return
     funds = [max(0, accounts[id_of(name)].available_to_debit()) for name in sources]
     amount = min(request.amount, sum(funds)) if request.flags & Flag.BALANCING_DEBIT else request.amount
-    if payment.is_contested and (result.is_posted or payment.has_several_groups):
+    if payment.is_contested and result.is_posted:
         amount = min(request.amount if payment.has_split_source else amount, result.amount)
     paid = Counter(dict(zip(sources, fill(amount, funds), strict=True)))
     debts = {name: max(0, accounts[id_of(name)].available_to_credit()) for name in destinations}

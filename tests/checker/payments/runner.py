@@ -16,7 +16,7 @@ from functools import partial
 from typing import Any, Final
 from unittest import mock
 
-from chaos.generator.operations import Batch, Chain, Expire, Grow, Leg, Opening, Split, Update
+from chaos.generator.operations import Batch, Chain, Expire, Leg, Opening, Split, Update
 from engine.core.outcomes import Outcome
 from engine.rpc.faults import NOT_FOUND, Fault
 from postingengine import Flag, Kind
@@ -266,7 +266,6 @@ def _read_leg(transfer: Any) -> Leg:
 def _check_history(payments: _Payments, history: History) -> None:
     stored = dict[Chain, StoredPayment]()
     split_names = {command.name for command in history.scenario.commands() if isinstance(command, Split)}
-    has_several_groups = history.scenario.groups > 1 or Grow in map(type, history.scenario.commands())
     for payment, result in payments.results.items():
         step, side_steps = payments.steps[payment], payments.side_steps[payment]
         if result.outcome == Outcome.RESERVATION_PREVENTED.name and (hold := payments.find(payment.of)):
@@ -279,9 +278,7 @@ def _check_history(payments: _Payments, history: History) -> None:
         side_legs = tuple(leg for other in side_steps if other.response.startswith(POSTED) for leg in other.chain)
         has_split_source = not split_names.isdisjoint(payment.sources.split(","))
         is_contested = _is_contested(payments, history, payment)
-        stored[step.chain] = StoredPayment(
-            payment, result, conditions, side_legs, is_contested, has_split_source, has_several_groups
-        )
+        stored[step.chain] = StoredPayment(payment, result, conditions, side_legs, is_contested, has_split_source)
     for _, step in payments.rejections:
         history.requests.append(Request(Operation(step.item), step.start_s, step.end_s, [step]))
     for request in history.requests:

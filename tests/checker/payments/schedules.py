@@ -156,6 +156,7 @@ def generate_scenario(seed: int) -> Scenario:
     groups = rng.choice((2, 3, 3))
     operations = tuple((generator := _ScheduleGenerator(rng, groups)).draw_operations())
     operations += tuple(generator.draw_basket(random.Random(f"basket {seed}")))
+    operations += tuple(generator.draw_outdated_plan(random.Random(f"outdated plan {seed}")))
     scenario = Scenario(groups, operations, unique_ids=rng.random() < 0.5, jitter_ms=rng.choice(JITTERS_MS))
     return replace(scenario, overload_percent=rng.choice((0, 0, 0, 15, 30)))
 
@@ -216,6 +217,38 @@ class _ScheduleGenerator:
         for _ in range(rng.randint(3, 5)):
             yield from self._draw_round(basket, *self._draw_changes(basket))
             yield from [Operation(Expire())] * (basket.timeout and rng.random() < 0.25)
+
+    def draw_outdated_plan(self, rng: random.Random) -> Iterator[Operation]:
+        """Draw a request, and a transfer that changes the state from which that request is planned."""
+        self._rng = self._payments._rng = rng
+        new_id, funds = self._payments.new_id, rng.randint(8, 14)
+        yield Operation(Opening("card", rng.randrange(self._groups), rng.choice(("debits", "debits", ""))))
+        yield Operation(build_request(Leg(Kind.POST, "bank", "card", funds, new_id())))
+        to = rng.choice(("fees:percent=10,shop", "shop:percent=90,fees", "fees:share=1,shop:share=1,escrow:share=2"))
+        if (choice := rng.random()) < 0.4:
+            action, sources = rng.choice(("pay", "reserve")), rng.choice(("card", "card", "card,promo"))
+            request = Payment(action, new_id(), 200, sources=sources, to=to, flags=Flag.BALANCING_DEBIT)
+            rival = Leg(Kind.POST, "card", "bank", funds - rng.choice((0, 1, 3, 5)), new_id())
+        elif choice < 0.7:
+            yield Operation(_post(hold := Payment("reserve", new_id(), 25, sources="card,bank", to="shop")))
+            amount, keep_rest = rng.choice((5, 7, 17, ALL)), rng.random() < 0.5
+            request = Payment("commit", new_id(), amount, hold.id, keep_rest=keep_rest)
+            request = rng.choice((request, request, request, Payment("release", request.id, of=hold.id)))
+            rival = Leg(Kind.COMMIT, "card", "shop", funds, new_id(), hold.id)
+            rival = rng.choice((rival, replace(rival, amount=funds - 3, flags=Flag.KEEP_REST)))
+        else:
+            yield Operation(_post(sale := Payment("pay", new_id(), 20, sources="bank", to="card:share=1,shop:share=3")))
+            request = Payment("refund", new_id(), rng.choice((8, 12, 18, ALL)), sale.id)
+            rival = Leg(Kind.REVERSE, "bank", "card", 5, new_id(), sale.id)
+        operation = Operation(_post(replace(request, description="text" * (rng.random() < 0.2))))
+        rivals = [build_request(rival), *[operation.command] * rng.choice((0, 0, 1, 2))]
+        if self._has_faults:
+            action, call_number = rng.choice((Action.STOP, Action.KILL, *HOLDING_ACTIONS)), rng.randint(2, 12)
+            rival_operations = tuple(Operation(command, OTHER_ROUTER) for command in rivals)
+            yield replace(operation, interruption=Interruption(action, call_number, rival_operations))
+        else:
+            yield operation
+            yield from (Operation(command, rng.choice(ROUTERS), start=Start.NEW_CALLER) for command in rivals)
 
     def _draw_contest(self) -> Iterator[Operation]:
         """Draw a hold and two requests whose legs depend on their order, which random requests rarely have."""

@@ -21,20 +21,37 @@ SCRIPTS = {
         "does not divide the amount that it has moved",
         "payments pay p amount=100 sources=promo to=fees:percent=20,shop flags=BALANCING_DEBIT",
     ),
-    "outdated-funds-are-refused": (
+    "outdated-legs-are-refused": (
         "must be posted, but it got INSUFFICIENT_FUNDS",
         """
-        groups 1
-        payments pay p amount=100 sources=cash to=fees:percent=20,shop flags=BALANCING_DEBIT ! delay
+        payments pay p amount=100 sources=cash to=fees:percent=20,shop flags=BALANCING_DEBIT ! stop
         & post cash bank 30 id=spend @other
         """,
     ),
-    "open-plans-are-ignored": (
-        "must get its part of the 8 that are left",
+    "recovery-refuses-outdated-legs": (
+        "got ['refused']",
+        """
+        payments reserve p amount=12 sources=promo,cash to=bank
+        payments commit c amount=6 of=p ! kill
+        & commit promo bank 4 id=direct of=p flags=KEEP_REST @other
+        & expire
+        """,
+    ),
+    "new-legs-claim-their-ids": (
+        "conflicts with its own attempt",
         f"""
+        unique-ids
         {HOLD}
-        payments commit a amount=4 of=p keep_rest ! delay
-        & payments commit b amount=4 of=p keep_rest @other
+        payments commit c amount=6 of=p ! stop
+        & commit promo shop 4 id=direct of=p flags=KEEP_REST @other
+        """,
+    ),
+    "open-plans-are-ignored": (
+        "must give the destinations",
+        """
+        payments reserve p amount=12 sources=cash to=fees:share=1,shop:share=1
+        payments commit a amount=1 of=p keep_rest ! delay
+        & payments commit b amount=1 of=p keep_rest @other
         """,
     ),
     "plans-are-not-stored": (
@@ -130,8 +147,12 @@ SCRIPTS = {
 """For each fault, a part of its violation and the script."""
 SEEDS = {"request-overtakes-one-without-outcome": range(1, 9)}
 """The seeds for the scripts that need a certain random rejection, which about half of all seeds cause."""
-OTHER_CALL_NUMBERS = {"prevention-releases-one-leg": range(1, 9), "routers-finish-no-plans": range(14, 18)}
-"""A prevention has other calls than a commit, and a description adds ten calls before the legs."""
+OTHER_CALL_NUMBERS = {
+    "prevention-releases-one-leg": range(1, 9),
+    "recovery-refuses-outdated-legs": range(9, 14),
+    "routers-finish-no-plans": range(14, 18),
+}
+"""A prevention has other calls than a commit. A third group and a description add calls before the last step."""
 
 
 def list_runs(name: str) -> list[tuple[str, int, int]]:

@@ -12,7 +12,7 @@ from tests.support.seeds import seeds
 FINDING_SEEDS = {
     "commit-fills-legs-in-their-order": (374, "must give the destinations"),
     "balancing-divides-the-stated-amount": (336, "does not divide the amount that it has moved"),
-    "open-plans-are-ignored": (226, "must be posted"),
+    "open-plans-are-ignored": (2, "plan stays open"),
     "plans-are-not-stored": (133, "conflicts with its own attempt"),
     "retry-ignores-its-first-attempt": (70, "request is late"),
     "request-overtakes-one-without-outcome": (261, "must be posted"),

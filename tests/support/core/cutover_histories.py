@@ -72,7 +72,7 @@ class CutTwins(Twins):
         """Apply a cutover to the source group and to its copy, and return whether it took effect."""
         if self.copied is None:
             self.copied = pickle.loads(pickle.dumps(self.model))
-            self.copied.assume_group(self.copied.group, (NEW, NEWER))
+            self.copied.future_groups = (NEW, NEWER)
         position, before = self.model.next_position, {name: one.counters for name, one in self.model.accounts.items()}
         for model, ledger_state in ((self.model, self.ledger_state), (self.copied, self.replayed)):
             answer = model.apply_change(MoveSlots(cut), time_ns)

@@ -88,6 +88,8 @@ class KnownIds:
         """The position of each transaction's latest fence, by the result of `identify`."""
         self.bound: dict[tuple[int, int], int] = {}
         """The position of the withdrawn prepare that binds each id without an owner."""
+        self.binds_shape = True
+        """Whether a withdrawn chain keeps a single transfer from its id, and the reverse, as before log record 24."""
 
     def add(self, applied: BatchResult | StepBatchResult, runs: bytes = b"") -> None:
         """Record the rows that one log record stored. `runs` is the journal payload if the record held runs."""
@@ -110,9 +112,9 @@ class KnownIds:
     def _find_binding(self, key: tuple[int, int], chain_id: bytes, coordinator: int) -> int | None:
         """Return the position of the withdrawn prepare that binds an id to another chain or coordinator, or None."""
         chain = self.rows[self.bound[key]].chain if key in self.bound else None
-        return (
-            None if chain is None or (chain.chain_id, chain.coordinator) == (chain_id, coordinator) else self.bound[key]
-        )
+        size = 16 + self.binds_shape
+        is_free = chain is None or (chain.chain_id[:size], chain.coordinator) == (chain_id[:size], coordinator)
+        return None if is_free else self.bound[key]
 
     def _is_withdrawn(self, position: int) -> bool:
         chain = self.rows[position].chain

@@ -31,7 +31,15 @@ from engine.core.cross_group.runs.request import RunRequest
 from engine.core.cross_group.states import State, Step
 from engine.core.cross_group.step_record import StepRecord, encode_steps
 from engine.core.cross_group.step_responses import IN_DOUBT, SHORT, build_step_responses
-from engine.core.formats.log_record import FORMAT_VERSION, IN_ORDER, PEAK_NEED_RULES, RUN_RULES, TENTATIVE, UNROUTED
+from engine.core.formats.log_record import (
+    FORMAT_VERSION,
+    IN_ORDER,
+    PEAK_NEED_RULES,
+    RUN_RULES,
+    STORED_PAYMENT_RULES,
+    TENTATIVE,
+    UNROUTED,
+)
 from engine.core.formats.record_objects import Event, pack, unpack
 from engine.core.formats.records import RECORD_DTYPE, RECORD_WORDS, AccountFlag, Flag, Kind, Words, as_words
 from engine.core.ledger_state import LedgerState
@@ -123,7 +131,8 @@ class Twins:
             [
                 (run.start, len(run), IN_ORDER | TENTATIVE * (run in tentative) | UNROUTED * (run in unrouted))
                 for run in runs
-            ],
+            ]
+            or self._list_plan_ranges(),
             np.uint64,
         ).reshape(-1, 3)
         applied = apply_staged_batch(
@@ -137,6 +146,9 @@ class Twins:
         self.events.update(told(answer))
         self._compare(answer, applied)
         return answer
+
+    def _list_plan_ranges(self) -> list[tuple[int, int, int]]:
+        return [(row, 1, flags) for row, flags in self.model.plan_flags.items()]
 
     def _replay(self, applied: BatchResult | StepBatchResult, payload: bytes, rules: int) -> None:
         if not len(applied.rows):
@@ -155,16 +167,17 @@ class Twins:
     def apply_steps(self, record: StepRecord, timestamp_ns: int, rules: int | None = None) -> ModelStepResult:
         """Apply one STEPS record to both, and compare everything."""
         self.model.rules = rules = rules or self.rules
+        self.known.binds_shape = rules < STORED_PAYMENT_RULES
         marks = self._set_marks()
         answer = self.model.apply_steps(record, timestamp_ns)
         mine, known = record._replace(rows=record.rows.copy()), self.known.known(record.rows, record)
         # Covers both paths: with the payload, as on a replica, and without.
         payload = encode_steps(mine) if record.compact or len(record.rows) % 2 else b""
+        staged = stage_steps(mine, known, payload)
+        ranges = np.array(self._list_plan_ranges(), np.uint64).reshape(-1, 3)
+        staged = staged._replace(work=staged.work._replace(ordered_ranges=ranges))
         applied = apply_staged_steps(
-            self.ledger_state,
-            attach_marks(self.ledger_state, stage_steps(mine, known, payload), marks),
-            timestamp_ns,
-            rules,
+            self.ledger_state, attach_marks(self.ledger_state, staged, marks), timestamp_ns, rules
         )
         self._replay(applied, applied.extra, rules)
         self.known.add(applied)

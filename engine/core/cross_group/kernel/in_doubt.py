@@ -53,6 +53,7 @@ from engine.core.kernel.arrays import (
     GROUP,
     HASH_SEED,
     IN_DOUBT_RULES,
+    IN_ORDER,
     MARK_HEAD,
     PAYMENT_RULES,
     RECORD_TIME,
@@ -264,13 +265,17 @@ def mark_update_in_doubt(tables: LedgerTables, work: WorkArrays, account_row: I6
 @outlined
 def is_tentative(work: WorkArrays, start: I64) -> bool:
     """Return whether the transfer at batch index `start` must be reported as in doubt instead of being refused."""
-    if work.counts[RULES_VERSION] < TENTATIVE_RULES:
-        return False
-    record_index, ranges = np.uint64(start), work.ordered_ranges
+    return bool(work.counts[RULES_VERSION] >= TENTATIVE_RULES and read_caller_flags(work, start) & TENTATIVE != ZERO)
+
+
+@outlined
+def read_caller_flags(work: WorkArrays, record_index: I64) -> U64:
+    """Return the caller flags of a batch record, or zero if the record is in none of the flagged ranges."""
+    row, ranges, flags = np.uint64(record_index), work.ordered_ranges, ZERO
     for range_index in range(len(ranges)):
-        if ranges[range_index, 0] <= record_index < ranges[range_index, 0] + ranges[range_index, 1]:
-            return bool(ranges[range_index, 2] & TENTATIVE != ZERO)
-    return False
+        if ranges[range_index, 0] <= row < ranges[range_index, 0] + ranges[range_index, 1]:
+            flags = ranges[range_index, 2]
+    return flags
 
 
 @outlined
@@ -289,7 +294,7 @@ def activate_wait_table(work: WorkArrays, start: I64) -> bool:
             work.ordered_ranges[range_index, 0],
             work.ordered_ranges[range_index, 0] + work.ordered_ranges[range_index, 1],
         )
-        if range_start <= record_index < end:
+        if range_start <= record_index < end and work.ordered_ranges[range_index, 2] & IN_ORDER != ZERO:
             if counts[WAIT_RANGE_END] == ZERO:
                 for slot in range(len(work.wait_table)):
                     work.wait_table[slot, 2] = ZERO

@@ -126,6 +126,7 @@ from engine.core.kernel.constants import (
     OUTCOME_ACCOUNT_IN_ANOTHER_GROUP,
     OUTCOME_ACCOUNT_IS_SPLIT,
     OUTCOME_AMOUNT_ALREADY_COMMITTED,
+    OUTCOME_CHAIN_ABORTED,
     OUTCOME_CHAIN_FAILED,
     OUTCOME_CREDITS_BLOCKED,
     OUTCOME_DEBITS_BLOCKED,
@@ -150,6 +151,7 @@ from engine.core.kernel.constants import (
     STEP_RESERVE,
 )
 from engine.core.kernel.preventions import index_prevention
+from engine.core.kernel.replanning import is_outdated
 from engine.core.kernel.reservations import (
     REMAINING,
     apply_remote_settlement,
@@ -588,6 +590,8 @@ def _apply_first_step(
         is_final = refusal & _PROVISIONAL == ZERO
         if is_final and not is_coordinator and leg_count == 1 and _has_outdated_route(tables, work, first_record):
             refusal = OUTCOME_ACCOUNT_IS_SPLIT | IN_DOUBT_BIT
+        elif is_final and is_outdated(work, first_record + failed_leg, refusal, not is_coordinator):
+            refusal = OUTCOME_CHAIN_ABORTED | IN_DOUBT_BIT
         if refusal & _PROVISIONAL != ZERO:
             remove_new_transits(tables, work, first_record, leg_count, account_count)
             write_provisional_response(

@@ -54,6 +54,7 @@ from engine.core.formats.log_record import (
     MEASURED_STEP_RULES,
     PEAK_NEED_RULES,
     REPLANNING_RULES,
+    STORED_PAYMENT_RULES,
     VARIABLE_LEG_RULES,
     WITHDRAWAL_RULES,
 )
@@ -197,7 +198,7 @@ class StepModel(VariableLegRules, Model):
         self._row_amounts = []
         first_rows = record.steps["first_row"].tolist()
         for first_row, decoded_step in zip(first_rows, decode_model_steps(record, self.rules), strict=True):
-            row_count = len(self._rows)
+            row_count, self._first_row = len(self._rows), first_row
             response = _CLAIM_MET if self._step_meets_claim(first_row, decoded_step) else self._apply_step(decoded_step)
             changed_flags.append(len(self._rows) > row_count)
             positions.append(response if isinstance(response, int) else NO_POSITION)
@@ -307,7 +308,8 @@ class StepModel(VariableLegRules, Model):
         if (bound := self.bound_ids.get(leg_id)) is not None and bound.placement is not None:
             has_same_id = bound.placement.transaction_id == decoded_step.transaction_id
             has_same_shape = (len(bound.chain.legs) > 1) == decoded_step.is_chain
-            if not (has_same_id and bound.placement.coordinator == decoded_step.coordinator and has_same_shape):
+            may_take_id = has_same_id and (has_same_shape or bound.chain.rules >= STORED_PAYMENT_RULES)
+            if not (may_take_id and bound.placement.coordinator == decoded_step.coordinator):
                 return bound
         return self.history.get(leg_id)
 
@@ -352,7 +354,7 @@ class StepModel(VariableLegRules, Model):
         if decoded_step.step in VALIDATED_STEPS:
             account_count = len(self.accounts)
             self._ensure_transit_accounts(legs, position)
-            result = self._check_legs(decoded_step)
+            result = self._withhold(decoded_step, self._check_legs(decoded_step))
             if isinstance(result, ReportedState):
                 for account_id in list(self.accounts)[account_count:]:
                     del self.accounts[account_id]  # No journal row is stored, so replay would not create this account.
@@ -392,6 +394,16 @@ class StepModel(VariableLegRules, Model):
                     )
         self._write_first_step_rows(decoded_step.step, transaction_state, legs)
         return transaction_state._replace(timestamp_ns=self.find_attempt_time(transaction_state))
+
+    def _withhold(
+        self, decoded_step: DecodedStep, result: LegValidation | ReportedState
+    ) -> LegValidation | ReportedState:
+        """Replace a refusal that may rest on an outdated plan with the response that has the attempt withdrawn."""
+        if isinstance(result, ReportedState):
+            return result
+        event, is_participant = decoded_step.legs[result.leg].event, decoded_step.step is Step.RESERVE
+        is_withheld = self.withholds(event, Outcome(result.reason), is_participant=is_participant)
+        return ReportedState(None, IN_DOUBT, reason=Outcome.CHAIN_ABORTED, leg=result.leg) if is_withheld else result
 
     def find_attempt_time(self, prepared: TransactionState) -> int:
         """Return the time of an open prepare that fences are compared with."""
@@ -626,7 +638,7 @@ class StepModel(VariableLegRules, Model):
         if decoded_step.step is Step.ABORT:
             reason, failed_leg = decoded_step.reason, decoded_step.leg
         success_outcome = Outcome.SECURED if decoded_step.step is Step.RESERVE else Outcome.POSTED
-        chain, records = StoredChain(), []
+        chain, records = StoredChain(rules=self.rules), []
         for leg in legs:
             row = len(self._rows) + leg.number
             outcome = success_outcome if not reason else reason if leg.number == failed_leg else Outcome.CHAIN_FAILED

@@ -10,7 +10,7 @@ from engine.core.cross_group.step_responses import encode_step_responses
 from engine.exit_codes import EngineStopped
 from engine.peer.v1.peer_service_pb2 import StepRequest, StepResponse
 from engine.rpc.faults import CallFailed, Fault, Reason, deadline_passed, unavailable
-from engine.rpc.groups.group_client import CALLER_KEY, GroupClient, LeaderResponse, create_group_client
+from engine.rpc.groups.group_client import CALLER_KEY, PLAN_FLAGS_KEY, GroupClient, LeaderResponse, create_group_client
 from engine.rpc.groups.outages import OutageDetector
 from engine.rpc.tcp_transport.frames import MessageParts, Metadata, join_parts
 from engine.service.background_tasks import EndlessTask
@@ -47,7 +47,8 @@ class _OwnGroupClient:
         """Apply the steps of a serialized `StepRequest`. Raises `CallFailed`."""
         request = StepRequest.FromString(join_parts(message))
         steps = decode_steps(request.rows, request.steps)
-        caller = Caller(str(dict(metadata)[CALLER_KEY]), request.attempt)
+        headers = dict(metadata)
+        caller = Caller(str(headers[CALLER_KEY]), request.attempt, plan_flags=int(headers.get(PLAN_FLAGS_KEY, 0)))
         result = await handle_steps(self._replica, steps, caller, deadline_s, check_stored_first=True)
         return LeaderResponse(StepResponse(answers=encode_step_responses(result.answers)).SerializeToString(), False)
 

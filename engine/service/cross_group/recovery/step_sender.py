@@ -25,7 +25,7 @@ from engine.failpoints import Failpoint
 from engine.messages.texts import Texts
 from engine.pacing.waits import AdaptiveTimeout
 from engine.rpc.faults import INTERNAL_ERROR, WITHDRAWAL_REASONS, CallFailed, Fault, Reason
-from engine.rpc.groups.group_client import CALLER_KEY, GroupClient
+from engine.rpc.groups.group_client import CALLER_KEY, GroupClient, plan_metadata
 
 LOG: Final = logging.getLogger(__name__)
 
@@ -47,8 +47,9 @@ OnReply: TypeAlias = Callable[[StepCommand, StepReply | None], None]
 
 
 @lru_cache(CACHED_ORIGINS_MAX)
-def _build_origin(name: str) -> Origin:
-    origin = Origin(StepRequestOptions(((CALLER_KEY, name),), ANY_PLACEMENT, RETRY_ATTEMPT_NUMBER), 0.0)
+def _build_origin(name: str, plan_flags: int) -> Origin:
+    metadata = (CALLER_KEY, name), *plan_metadata(plan_flags)
+    origin = Origin(StepRequestOptions(metadata, ANY_PLACEMENT, RETRY_ATTEMPT_NUMBER), 0.0)
     origin.can_combine = False  # Only a request that waits for a recall learns that a bucket stays short.
     return origin
 
@@ -73,7 +74,9 @@ class RecoveryStepSender:
         self.unresponsive_groups = set[int]()
         """The groups that did not respond to their latest step."""
 
-    def send(self, command: StepCommand, time_ns: int, on_reply: OnReply, caller: str = "") -> None:
+    def send(
+        self, command: StepCommand, time_ns: int, on_reply: OnReply, caller: str = "", plan_flags: int = 0
+    ) -> None:
         """Queue a step. `on_reply` is called once, possibly before returning, unless the sender is closed.
 
         `caller` has sent the transaction. It is logged with the step, because the transaction's events name it.
@@ -85,7 +88,7 @@ class RecoveryStepSender:
             on_reply(command, None)
             return
         self._in_flight[group, is_prepare] += 1
-        origin = _build_origin(name_recovery_worker(self._group, caller))
+        origin = _build_origin(name_recovery_worker(self._group, caller), plan_flags)
         item = StepItem(origin, command, time_ns, partial(self._end, now_s, on_reply), is_open=True)
         item.deadline_s, item.is_retried = now_s + self._timeouts[group].timeout_s(STEP_TIMEOUT_S), False
         item.options = is_prepare  # A group may hold or reject prepares, and must still get the steps that free money.

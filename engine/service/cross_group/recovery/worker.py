@@ -93,6 +93,8 @@ class RecoverableTransaction(NamedTuple):
     """The legs of a long chain whose reservations are overdue (`engine.core.cross_group.chain_expiries`)."""
     caller: str = ""
     """The caller that has sent a prepared transaction, or "" if that caller is unknown."""
+    plan_flags: int = 0
+    """The flags of `engine.core.replanning` with which a prepared transaction may have been sent."""
 
     @property
     def own_deadline_ns(self) -> int:
@@ -105,7 +107,8 @@ class RecoverableTransaction(NamedTuple):
     @classmethod
     def from_stored(cls, stored: OpenTransaction) -> RecoverableTransaction:
         """Convert the store's description of an open transaction."""
-        return cls(stored.position, stored.deadline_ns, stored.stored_state, stored.overdue_legs, stored.caller)
+        details = stored.overdue_legs, stored.caller, stored.plan_flags
+        return cls(stored.position, stored.deadline_ns, stored.stored_state, *details)
 
 
 ReadPage = Callable[[int, int, Set[int]], Awaitable[Sequence[RecoverableTransaction]]]
@@ -320,7 +323,8 @@ class RecoveryWorker:
 
     def _start_attempt(self, transaction: RecoverableTransaction) -> None:
         now_ns = self._clock_ns()
-        context = DriverContext(self._group, is_overdue=0 < transaction.own_deadline_ns <= now_ns)
+        is_overdue = 0 < transaction.own_deadline_ns <= now_ns
+        context = DriverContext(self._group, is_overdue, may_be_replanned=bool(transaction.plan_flags))
         attempt = _RecoveryAttempt(transaction, context, self._group, now_ns)
         self._active[transaction.logged.transaction.transaction_id] = attempt
         queries = attempt.status_queries()
@@ -333,7 +337,8 @@ class RecoveryWorker:
         for command in commands:
             self._contacted_groups.add(command.group)
             on_reply = partial(self._finish_command, attempt)
-            self._sender.send(command, attempt.command_timestamp(command), on_reply, attempt.opened.caller)
+            time_ns, opened = attempt.command_timestamp(command), attempt.opened
+            self._sender.send(command, time_ns, on_reply, opened.caller, opened.plan_flags)
         self._end_if_idle(attempt)
 
     def _record_reply(self, attempt: _RecoveryAttempt, command: StepCommand, reply: StepReply) -> None:

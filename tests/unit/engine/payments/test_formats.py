@@ -1,5 +1,7 @@
 """Tests that stored terms and plans keep their bytes, because every later release must read them."""
 
+from msgspec.structs import replace
+
 from engine.payments.plans import Base, Change, Plan, decode_plan, encode_plan
 from engine.payments.request_fields import Row
 from engine.payments.terms import Basket, FeeRule, Payee, Terms, decode_terms, encode_terms, name_terms
@@ -9,8 +11,8 @@ TERMS_HEX = "95a331303091c401539293c40141a0a2323093c40142a0a0c4015693ff0001"
 CHANGE = Change(3, ("30", ""), (b"P",), (0, True, False, False), 5, 9, (b"", "order"), 0, (b"", False))
 PLAN = Plan(b"R", CHANGE, (Base(b"P", 2, 1),), (Row(b"leg", "r"),), 0, (Row(b"other"),), True, "0", "shop", b"K", 2)
 PLAN_HEX = (
-    "9bc40152990392a23330a091c401509400c3c2c2050992c400a56f726465720092c400c29193c4015002019192c4036c6567a17200"
-    "9192c4056f74686572a0c3a130a473686f70c4014b02"
+    "9dc40152990392a23330a091c401509400c3c2c2050992c400a56f726465720092c400c29193c4015002019192c4036c6567a17200"
+    "9192c4056f74686572a0c3a130a473686f70c4014b02c2c2"
 )
 
 
@@ -27,3 +29,9 @@ def test_a_basket_keeps_its_bytes() -> None:
 
 def test_a_plan_keeps_its_bytes() -> None:
     assert (encode_plan(PLAN).hex(), decode_plan(bytes.fromhex(PLAN_HEX))) == (PLAN_HEX, PLAN)
+
+
+def test_a_successor_keeps_its_bytes_and_its_name() -> None:
+    successor, encoded = replace(PLAN, has_alternatives=True, is_replanned=True), PLAN_HEX[:-4] + "c3c3"
+    assert (encode_plan(successor).hex(), decode_plan(bytes.fromhex(encoded))) == (encoded, successor)
+    assert replace(PLAN, request=bytes(range(16))).successor.hex() == "90eabef4ba328524b26e662044ddf7a2"
