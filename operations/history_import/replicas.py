@@ -31,8 +31,8 @@ from operations.history_import.sealing import BatchSealer
 from operations.history_import.spool import BatchFiles, read_sections
 
 INDEX_POLL_S: Final = 1.0
-SPANS_PER_TRANSACTION: Final = 16
-"""Transactions are small, because unsaved texts need several times their size in memory."""
+SPANS_PER_TRANSACTION: Final = 4
+"""Transactions are small, because unsaved texts need several times their size in memory and in the cache."""
 
 
 class GroupWriter:

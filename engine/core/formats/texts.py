@@ -159,19 +159,17 @@ def decode_texts(payload: bytes) -> list[tuple[bytes, bytes]]:
     Raises `TextsDamaged` if the payload is invalid.
     """
     texts, offset, end = [], 0, len(payload)
+    header_bytes, unpack_header = _TEXT_HEADER.size, _TEXT_HEADER.unpack_from
     while offset < end:
-        if offset + _TEXT_HEADER.size >= end:
+        if (start := offset + header_bytes) >= end:
             raise TextsDamaged("the descriptions and metadata in a log record are truncated")
-        key, size = _TEXT_HEADER.unpack_from(payload, offset)
-        offset += _TEXT_HEADER.size
-        value = payload[offset : offset + size]
-        if len(value) < size or not value or value[0] not in _KINDS:
+        key, size = unpack_header(payload, offset)
+        if (offset := start + size) > end or not size or payload[start] not in _KINDS:
             raise TextsDamaged(
                 "the descriptions and metadata in a log record are truncated, or of a type that this engine does not "
                 "know"
             )
-        texts.append((key, value))
-        offset += size
+        texts.append((key, payload[start:offset]))
     return texts
 
 
