@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from engine.core.compiler.machine_code import find_cache_root
+from tests.support.manual.examples import PRINTED_ADDRESS, read_examples
 from tests.support.paths import ROOT
 
 PIP: Final = (getattr(sys, "_base_executable", sys.executable), "-m", "pip", "--disable-pip-version-check")
@@ -26,12 +27,13 @@ import sys
 from decimal import Decimal
 
 import cli, engine, router
-from postingengine import Account, Client
+from postingengine import Account, Client, id_of_name
 
 with Client(sys.argv[1]) as client:
     client.create_account(Account(1, ledger=1))
     client.create_account(Account(2, ledger=1))
     result = client.post(1, 2, Decimal("12.50"), ledger=1, id=3)
+    client.create_accounts([Account(id_of_name(name), "EUR") for name in ("bob", "shop")]).results()
 print(cli.OWNER, engine.OWNER, router.OWNER, result.outcome.name)
 """
 
@@ -110,11 +112,15 @@ class Environment:
 
 
 def service_in(folder: Path) -> Path:
-    """Write a service with packages `cli`, `engine` and `router` of its own, and a program that uses them."""
+    """Write a service with packages `cli`, `engine` and `router` of its own, and a program that uses them.
+
+    The program ends with the README's payment.
+    """
     for name in ("cli", "engine", "router"):
         (folder / name).mkdir(parents=True)
         (folder / name / "__init__.py").write_text('OWNER = "service"\n')
-    (folder / "pay.py").write_text(SERVICE)
+    (payment,) = (example.code for example in read_examples(ROOT / "README.md") if example.language == "python")
+    (folder / "pay.py").write_text(SERVICE + payment.replace(f'"{PRINTED_ADDRESS}"', "sys.argv[1]"))
     return folder
 
 

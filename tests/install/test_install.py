@@ -1,4 +1,4 @@
-"""Tests that one `pip install` from a wheel or git URL is enough to post a transfer in an empty environment.
+"""Tests that one `pip install` from a wheel or git URL is enough to make the README's payment in an empty environment.
 
 The install must also work next to a service whose folders have the same names as the engine's.
 """
@@ -18,7 +18,7 @@ from tests.install.environments import INSTALL_S_MAX, ROOT, Environment, reposit
 
 pytestmark = pytest.mark.long
 
-PAID = "service service service POSTED\n"
+PAID = "service service service POSTED\nRESULT_STATUS_POSTED False\n"
 ASKED = re.compile(r"search for versions of ([\w.-]+)")
 """What pip says of each name that it asks an index for."""
 SOURCE_PACKAGES = ("posting-engine", "posting-engine-client", "pysyncobj", "nkeys", "nats-py", "standardwebhooks")
