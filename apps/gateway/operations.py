@@ -10,9 +10,8 @@ from msgspec import Struct
 from apps.gateway.incoming import IncomingRequest
 from apps.gateway.problems import invalid_field, quote_value
 from apps.gateway.sessions import Session
-from apps.gateway.values import NAMED_PREFIXES
+from apps.gateway.values import NAME_PREFIX, NAMED_PREFIXES
 from postingengine import Id, leg_id, parse_named_id
-from postingengine.common.ids import NAME_PREFIX
 from postingengine.common.spelling import UUID_PATTERN, format_id, parse_id
 
 IDEMPOTENCY_KEY: Final = "Idempotency-Key"

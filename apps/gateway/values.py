@@ -8,9 +8,9 @@ from typing import Final, cast
 from apps.gateway.problems import invalid_field
 from apps.gateway.schema_types import DATE_PATTERN, KindName
 from postingengine import Flag, IdBytes, Kind
-from postingengine.common.ids import NAME_PREFIX
 from postingengine.common.spelling import format_amount, format_id, quote_value
 
+NAME_PREFIX: Final = "name:"
 NAMED_PREFIXES: Final = (NAME_PREFIX, "key:")
 NO_ID: Final = bytes(16)
 KIND_NAMES: Final = {kind: cast(KindName, kind.name.lower()) for kind in Kind}
