@@ -53,7 +53,9 @@ class PaymentCaller(MixedCaller):
         await self._send_without_random_changes(asks)
         return [ask for ask in asks if ask.took_effect]
 
-    async def change(self, originals: Sequence[PaymentAsk], action: str, amount: str, **fields: object) -> None:
+    async def change(
+        self, originals: Sequence[PaymentAsk], action: str, amount: str, **fields: object
+    ) -> list[PaymentAsk]:
         """Commit or refund an amount of each payment. Every change must take effect."""
         asks = list[PaymentAsk]()
         for original in originals:
@@ -62,6 +64,7 @@ class PaymentCaller(MixedCaller):
             asks.append(PaymentAsk([], payment=payment, original=original))
         await self._send_without_random_changes(asks)
         assert [ask.outcomes for ask in asks] == [(POSTED,)] * len(asks)
+        return asks
 
     async def _send_without_random_changes(self, asks: Sequence[PaymentAsk]) -> None:
         self.books.unknown += asks

@@ -17,6 +17,7 @@ from datetime import UTC, datetime
 from decimal import Decimal
 from pathlib import Path
 from typing import Final
+from uuid import UUID
 
 import grpc
 import lmdb
@@ -61,7 +62,7 @@ from tests.support.processes.backed_up_cluster import back_up
 from tests.support.processes.caller import Caller
 from tests.support.processes.calls import CALL_S, HEAL_S_MAX, PATIENT_CALL_S, open_channel, until_answered
 from tests.support.processes.cluster import VERIFY_S_MAX, run
-from tests.support.processes.mixed_caller import Ask
+from tests.support.processes.mixed_caller import Ask, moved_by
 from tests.support.storage.archives import read_blocks
 
 CHECKOUT: Final = os.environ.get("PREVIOUS_RELEASE", "")
@@ -363,7 +364,11 @@ async def test_payments_that_are_open_during_an_upgrade_under_load_are_committed
     await caller.settle()
     assert read_newest_record_version(cluster) == NEWEST_VERSION
 
-    await caller.change(reservations, "commit", "0.05", keep_rest=True)
+    for commit in await caller.change(reservations, "commit", "0.12", keep_rest=True):
+        shares = {UUID(part.account).bytes: int(part.share) for part in commit.original.payment.pay.destinations}
+        for account, share in shares.items():
+            received = sum(moved_by(leg) for leg in commit.legs if leg.credit_account == account)
+            assert abs(received - 12 * share / sum(shares.values())) < 2, commit
     await caller.change(reservations, "refund", "0.03")
     await caller.change(reservations, "commit", "all")
     await caller.change(reservations[::3], "refund", "all")
