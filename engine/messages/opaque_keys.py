@@ -15,7 +15,8 @@ The invariant is that step 4 changes only the reference field of a row, so each 
 step stores anything that a crash would have to undo.
 
 A text that many pairs of accounts share in one request, such as that of a payroll, keeps its hash. It describes no
-single customer, and bulk traffic must not store a text per transfer.
+single customer, and bulk traffic must not store a text per transfer. A chain that also has a text of its own gets only
+opaque keys, because a retry can find its id claims only under one of the two kinds (`switch_keys`).
 
 For example, "Rent" is posted as T1, and a second request sends T1 with "Gift". Both rows are equal, so step 2 reports
 a replay. Step 3 finds "Rent", and step 4 sends another key, which gets ID_REUSED_WITH_DIFFERENT_REFERENCE. After T1 is
@@ -92,13 +93,20 @@ class SecondAttempt(NamedTuple):
 
 def choose_keys(batch: Batch) -> Batch:
     """Return a batch in which the descriptions and metadata have opaque keys, unless they belong to bulk traffic."""
-    keys = set(_select_descriptions(batch.texts))
+    descriptions = _select_descriptions(batch.texts)
+    keys = set(descriptions)
     if keys and len(batch.words) >= BULK_PAIRS_MIN:
         keys -= _select_bulk_keys(batch.words, batch.texts)
     if not keys:
         return batch
     rows, copies = _replace_keys(batch.words, {key: batch.texts[key] for key in keys})
     texts = {key: value for key, value in batch.texts.items() if key not in keys}
+    if len(keys) < len(descriptions):
+        items = np.flatnonzero(spread_over_chains(rows, (rows != batch.words).any(axis=1)))
+        opaque_rows, all_copies = _replace_keys(batch.words[items], descriptions)
+        if sum(map(len, (texts | all_copies).values())) <= COPIES_BYTES_MAX:
+            rows[items] = opaque_rows
+            texts, copies = select_referenced_texts(rows, texts), all_copies
     return msgspec.structs.replace(batch, words=rows, texts=texts | copies, is_in_place=False)
 
 

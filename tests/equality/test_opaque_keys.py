@@ -25,6 +25,7 @@ from postingengine.v1.posting_service_pb2 import (
 )
 from postingengine.v1.transfer_pb2 import Transfer, TransferFlag
 from router.cross_group.id_claims import IdClaimer
+from router.posting.pipeline import Pipeline
 from router.posting.text_keys import TextKeys
 from tests.equality.cluster import Layout
 from tests.equality.erasure import redact, wait
@@ -184,6 +185,28 @@ def test_a_chain_posts_after_attempts_with_both_kinds_of_key_have_each_claimed_s
             assert await post_with(player, chain, is_opaque=is_opaque) == ["POSTED*"] * len(ids)
             changed_chain = [*chain[:-1], build(ids[-1], description="other")]
             assert (await post_with(player, changed_chain, is_opaque=is_opaque))[-1] == "REFERENCE"
+
+    run(Layout(3, tuple(HOMES.items()), unique_ids=True), SCRIPT, test)
+
+
+@pytest.mark.parametrize("unreachable_group", [0, 1, 2])
+def test_a_chain_with_a_bulk_text_and_its_own_text_keeps_its_claims_in_a_retry(monkeypatch, unreachable_group) -> None:
+    request, names = IdClaimer._request, [f"p{index}" for index in range(BULK_PAIRS_MIN)]
+    chain = [*(build(f"leg{index}", is_linked=True, description="Fees") for index in range(11)), build("own", **TEXTS)]
+
+    async def request_reachable(claimer: IdClaimer, group: int, *arguments: Any) -> Any:
+        if group == unreachable_group:
+            return unreachable_fault(group, "the group is down")
+        return await request(claimer, group, *arguments)
+
+    async def test(player: Player) -> None:
+        await call(player, CreateAccountsRequest(accounts=[{"id": id_of(name), "ledger": 1} for name in names]))
+        bulk = [build(f"f{name}", debit=name, description="Fees") for name in names]
+        with monkeypatch.context() as outage, pytest.raises(grpc.RpcError, match="the group is down"):
+            outage.setattr(IdClaimer, "_request", request_reachable)
+            outage.setattr(Pipeline, "_can_claim_in_rounds", lambda *_: False)
+            await post(player, *chain, *bulk)
+        assert await post(player, *chain) == ["POSTED"] * len(chain)
 
     run(Layout(3, tuple(HOMES.items()), unique_ids=True), SCRIPT, test)
 
