@@ -1,7 +1,7 @@
-"""Drives the two-phase commit of one transfer or chain through callbacks, without a task, timer or array of its own.
+"""Drives the two-phase commit of one transfer or chain through callbacks, so that it usually needs no task or timer.
 
 The driver sends the steps that the rules choose (`engine.core.cross_group.driver`), waits for all of their responses,
-and repeats. It stops with an exception if the transaction needs another plan, because it cannot plan.
+and repeats. It can return to the coordinator of an earlier attempt, and stops with an exception for any other new plan.
 """
 
 import asyncio

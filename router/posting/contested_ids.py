@@ -1,7 +1,8 @@
 """Refuses or posts the rows whose ids this router has sent to other groups (`router.cross_group.claims`).
 
 Those groups are queried first, and again for as long as a conflicting transfer is in progress. A row is refused if one
-of them has logged its id for a different transfer, and is posted otherwise.
+of them has logged its id for a different transfer, and is posted if none has. A failed query or the deadline gives
+a fault.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""Takes each batch of a router from admission to response. The public methods of `Pipeline` are the stages, in order.
+"""Takes each batch of a router from admission to response. The methods of `Pipeline` follow the order of the stages.
 
 **The problem.** The rows of a batch need different groups, and a group can reject a route, miss a claim or be down. A
 row must then return to an earlier stage without losing its place in the batch, and without delaying the other rows.
@@ -122,10 +122,10 @@ Its callers then return to the next rounds, which would otherwise carry only a f
 CLEAN_BATCHES_MIN: Final = 4
 """A shared batch with fewer plain posts uses runs only after this many batches in which runs would skip nothing."""
 ABORT_DELAY_S_MIN: Final = 30.0
-"""The minimum time before recovery workers may abort a transaction, even if the request's deadline is shorter.
+"""The minimum time before recovery workers may withdraw a transaction, even if the request's deadline is shorter.
 
-A patient caller retries with requests of a few seconds each. An earlier abort would refuse a payment that has the
-funds.
+A patient caller retries with requests of a few seconds each. An earlier withdrawal would make each retry start
+again.
 """
 ACCOUNTS_MOVING: Final = unavailable(
     Reason.PLACEMENT_STALE, "an account of this transfer is moving to another group; retry with the same ids"

@@ -186,7 +186,7 @@ class DirectSender:
         self._lock.release()
 
     def close(self, timeout_s: float) -> None:
-        """Wait for a post in progress, disconnect, and refuse further posts. Idempotent."""
+        """Wait for a post in progress, disconnect, and refuse further posts. Does nothing after the timeout."""
         if self._thread == threading.get_ident():
             return  # A signal handler interrupted this thread's own post, which finishes afterwards.
         until_s = real_time.monotonic() + timeout_s

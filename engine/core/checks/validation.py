@@ -70,7 +70,7 @@ class SingleTransferValidator:
     def is_valid(self, row: bytes) -> bool:
         """Return whether 128 bytes are a transfer that is not linked and for which `faults_of` finds no fault.
 
-        The result is false for a balancing reservation, because it needs a later version of the log record.
+        The result is false for a balancing reservation, which needs the check of `are_valid`.
         """
         if len(row) != RECORD_BYTES or row[KIND_BYTE] not in CALLER_TRANSFER_KINDS or row[_FLAGS_BYTE] & _LINKED:
             return False

@@ -35,11 +35,11 @@ for two different transfers.
    the credit.
 9. If a plan for the same rows is on record, drive that plan instead of a new one. Otherwise a retry after an account
    split waits for groups that have prepared the first plan and ignore the second. If a participant has decided another
-   plan, release this plan at once, and report that decision (`engine.core.cross_group.driver`).
+   plan, release this plan at once, and report that decision (`is_superseded`).
 10. Only the recovery worker of a prepared participant withdraws a transaction at the deadline, and only while another
     participant has not prepared (`aborts_by_holders_only`, `deadline_aborts`). Otherwise the prepared money would stay
-    reserved during that participant's outage. With two groups there is no other participant, so the worker always
-    proceeds to DECIDE.
+    reserved during that participant's outage. With two groups there is no other participant, so the deadline
+    never keeps the worker from DECIDE.
 11. A recovery worker eventually withdraws a transaction for which a split account's bucket stays underfunded. Otherwise
     the prepared money would stay reserved while that bucket's recall waits for an unavailable group.
 12. Respond POSTED only after the money has arrived in every credited group, including money returned from a

@@ -8,7 +8,7 @@
 4. A leader's first response to a probe or to a write ends both states.
 
 The detector only withholds requests, so a wrong guess cannot change an outcome. It stores nothing, and a restarted
-process detects the outage again. For example, Alice's payment into a group that crashed a minute ago fails at once, and
+process detects the outage again. For example, Alice's payment into a group that crashed a minute ago gets a fault, and
 her own group never hears of it.
 """
 

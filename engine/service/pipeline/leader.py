@@ -15,7 +15,7 @@ record. A single payment must not wait for company, though.
 6. **Apply.** Every replica runs the ledger rules on the committed record, which decides each outcome.
 7. **Respond.** The leader stores the results in the writes, and calls their handlers.
 
-All stages are callbacks. Only `submit` and the methods after stage 7 are coroutines, for callers that have a task.
+All stages are callbacks. The coroutines, such as `submit`, only wrap them for callers that have a task.
 
 **The invariant.** An outcome is returned only after its record is committed, and depends only on the log.
 

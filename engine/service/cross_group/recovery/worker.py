@@ -2,8 +2,8 @@
 
 The worker scans the transactions that its group has prepared, oldest first and one page at a time. The pure driver that
 routers use chooses the steps: prepare the missing participants, decide, and deliver the decision. Each transaction
-first gets a grace period, because a live router is faster. Between scans the worker remembers only unresponsive groups
-and underfunded buckets, because open transactions are in the log and every step is idempotent.
+first gets a grace period, because a live router is faster. A new leader needs none of the worker's memory, because open
+transactions are in the log and every step is idempotent.
 """
 
 import asyncio
@@ -145,7 +145,7 @@ class _RecoveryAttempt:
         self.unheard: set[int] = set()
         """The groups with an outstanding status query.
 
-        No other command is sent until each query is answered or fails.
+        No other command is sent until each query to a responsive group is answered or fails.
         """
 
     def status_queries(self) -> list[StepCommand]:
