@@ -14,12 +14,16 @@ key suffix         value
 =================  =====================================================================================================
 `u` log index      `_USE_HEADER`, the copies of one save, and the 8-byte hashes of its transfers that use the text
 `r` transfer hash  empty: that transfer is redacted
+`w` transfer hash  empty: that leg was withdrawn, and has no later row. Only opaque keys have such entries.
 =================  =====================================================================================================
 
 A request that stores no transfer, such as a conflict or a retry of a row that has a hash, leaves a text without a user
 under an opaque key. That key has the stem of the transfer's id, so a redaction examines all keys with that stem. It
 also stores the stem followed by `r`, for the texts that arrive later. The key `r` says that earlier redactions have
 their stems too.
+
+A withdrawn leg never becomes a transfer if its payment is planned again without it, so nobody can redact it. Such a leg
+counts as redacted after the stem of its text is redacted, until the leg has another row.
 
 The database `erasure` lists the work that is left:
 
@@ -48,8 +52,9 @@ import numpy.typing as npt
 
 from engine.core.annotations import TRANSFER_KEY_BYTES, Target
 from engine.core.bounds import ID_BYTES
-from engine.core.formats.records import REFERENCE, Words
+from engine.core.formats.records import LAST_WORD, REFERENCE, Words, extract_outcomes
 from engine.core.formats.texts import OPAQUE_STEM_BYTES, derive_opaque_stem, is_opaque_key, may_have_texts
+from engine.core.outcomes import Outcome
 from engine.formatting import NS_PER_S
 from engine.storage.environment import open_optional_database, read_prefixed_items, write_transaction
 from engine.storage.erasure.key_file import KeyFile
@@ -72,7 +77,7 @@ STEP_S: Final = 0.05
 USE_WORDS: Final = 3
 _USE_HEADER: Final = struct.Struct("<QI")
 """The journal's time at the save, and the size of the copies in bytes."""
-_USES, _REDACTED, _DUE, _DOOMED, _IN_USE = b"u", b"r", b"d", b"l", b"s"
+_USES, _REDACTED, _WITHDRAWN, _DUE, _DOOMED, _IN_USE = b"u", b"r", b"w", b"d", b"l", b"s"
 _TRANSFER_WORDS: Final = TRANSFER_KEY_BYTES // 8
 _MULTIPLIER: Final = np.uint64(0x9E3779B97F4A7C15)
 
@@ -93,6 +98,23 @@ def list_uses(parts: Iterable[Words]) -> Words:
         return np.empty((0, USE_WORDS), np.uint64)
     rows = np.concatenate(selected)
     return np.column_stack((rows[:, REFERENCE : REFERENCE + 2], hash_transfers(rows)))
+
+
+def list_withdrawals(parts: Sequence[Words]) -> dict[bytes, set[bytes]]:
+    """Return the opaque keys of the chains that some journal rows withdraw, each with the users that follow."""
+    if not any((extract_outcomes(rows[:, LAST_WORD]) == Outcome.WITHDRAWN).any() for rows in parts):
+        return {}
+    rows = np.concatenate([rows[may_have_texts(rows[:, REFERENCE : REFERENCE + 2])] for rows in parts])
+    is_withdrawn = extract_outcomes(rows[:, LAST_WORD]) == Outcome.WITHDRAWN
+    is_affected, later_users = np.isin(rows[:, REFERENCE], rows[is_withdrawn, REFERENCE]), dict[bytes, set[bytes]]()
+    uses = list_uses([rows[is_affected]])
+    users = zip(_list_keys(uses), uses[:, 2].view("V8").tolist(), is_withdrawn[is_affected].tolist(), strict=True)
+    for key, user, withdraws in users:
+        if withdraws and is_opaque_key(key):
+            later_users[key] = set()
+        elif key in later_users:
+            later_users[key].add(user)
+    return later_users
 
 
 class TextUses:
@@ -172,9 +194,24 @@ class TextUses:
                     copies_by_key[key] = copies_by_key.get(key, b"") + value[COPY]
             stored = dict(cursor.getmulti(keys))
             cursor.putmulti(self._build_entries(keys, texts, copies_by_key, users, stored, log_index))
+            for key in filter(is_opaque_key, users.keys() & stored.keys()):
+                for user in _split_users(users[key]):
+                    transaction.delete(key + _WITHDRAWN + user, db=self._texts)
         self._schedule_late_copies(
             transaction, copies_by_key.keys() & stored.keys(), filterfalse(users.__contains__, copies_by_key)
         )
+
+    def save_withdrawals(self, transaction: lmdb.Transaction, withdrawals: Mapping[bytes, set[bytes]]) -> None:
+        """Write the result of `list_withdrawals`, after `save` has written the uses of the same rows.
+
+        All earlier users of a key are withdrawn, because a participant's withdrawal has rows only for its own legs.
+        """
+        for key, later_users in withdrawals.items():
+            users = {user for use in self._scan_uses(transaction, key) for user in _split_users(_skip_copies(use))}
+            for user in sorted(users - later_users):
+                transaction.put(key + _WITHDRAWN + user, b"", db=self._texts)
+            if self._is_stem_redacted(transaction, key[:OPAQUE_STEM_BYTES]):
+                self._schedule(transaction, key, self._now_ns)
 
     def _build_entries(
         self,
@@ -277,10 +314,9 @@ class TextUses:
         """List a text's copies for destruction, unless a transfer that is not redacted uses it or may soon use it."""
         copies, newest_copy_ns = bytearray(), 0
         for use in self._scan_uses(transaction, key):
+            if not all(self._is_redacted(transaction, key, user) for user in _split_users(_skip_copies(use))):
+                return
             time_ns, size = _USE_HEADER.unpack_from(use)
-            for offset in range(_USE_HEADER.size + size, len(use), USER_BYTES):
-                if transaction.get(key + _REDACTED + use[offset : offset + USER_BYTES], db=self._texts) is None:
-                    return
             copies += use[_USE_HEADER.size : _USE_HEADER.size + size]
             newest_copy_ns = time_ns if size else newest_copy_ns
         if newest_copy_ns + ERASURE_DELAY_NS > self._now_ns:
@@ -288,6 +324,12 @@ class TextUses:
         elif copies:
             transaction.put(_DOOMED + key, bytes(copies), db=self._work)
             self._has_doomed, self._tried_ring = True, None
+
+    def _is_redacted(self, transaction: lmdb.Transaction, key: bytes, user: bytes) -> bool:
+        if transaction.get(key + _REDACTED + user, db=self._texts) is not None:
+            return True
+        is_withdrawn = transaction.get(key + _WITHDRAWN + user, db=self._texts) is not None
+        return is_withdrawn and self._is_stem_redacted(transaction, key[:OPAQUE_STEM_BYTES])
 
     def _scan_uses(self, transaction: lmdb.Transaction, key: bytes) -> Iterator[bytes]:
         """Yield a text's uses in the order of their saves, each with the layout of a `u` entry."""
@@ -309,6 +351,14 @@ class TextUses:
                 while cursor.set_range(_DOOMED) and bytes(cursor.key()).startswith(_DOOMED):
                     cursor.delete()
         self._has_doomed = False
+
+
+def _skip_copies(use: bytes) -> bytes:
+    return use[_USE_HEADER.size + _USE_HEADER.unpack_from(use)[1] :]
+
+
+def _split_users(hashes: bytes) -> Iterator[bytes]:
+    return (hashes[offset : offset + USER_BYTES] for offset in range(0, len(hashes), USER_BYTES))
 
 
 def _list_keys_with_stem(cursor: lmdb.Cursor, stem: bytes) -> list[bytes]:

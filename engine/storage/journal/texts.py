@@ -38,7 +38,7 @@ from engine.storage.erasure.key_file import KeyFile
 from engine.storage.erasure.pair_directory import PairDirectory
 from engine.storage.erasure.sealing import SEALED_KIND, open_texts
 from engine.storage.erasure.text_use_spool import TextUseSpool
-from engine.storage.erasure.text_uses import TextUses, list_uses
+from engine.storage.erasure.text_uses import TextUses, list_uses, list_withdrawals
 from engine.storage.erasure.transfer_sealing import (
     ERASED_TEXT,
     SEALED_TRANSFER_KIND,
@@ -110,12 +110,14 @@ class StoredTexts(RecordPayloadStore[bytes]):
         """
         self._directory.absorb()
         if blocks and (self._saving_copies or self.uses.is_in_use):
+            parts = [span.rows for span in spans] if self.imported_uses is None else []
             if self.imported_uses is None:
-                uses = list_uses(span.rows for span in spans)
+                uses = list_uses(parts)
             else:
                 uses = self.imported_uses.read(map(itemgetter(0), self._saving_copies))
             last = peek_header(blocks[-1].data)
             self.uses.save(transaction, self._saving, self._saving_copies, uses, (last.log_index, last.timestamp_ns))
+            self.uses.save_withdrawals(transaction, list_withdrawals(parts))
             if targets := self.annotations.list_saving_redactions():
                 self.uses.save_redactions(transaction, targets, last.timestamp_ns)
         elif self._saving:
