@@ -50,8 +50,7 @@ from engine.rpc.groups.group_client import (
 )
 from engine.rpc.tcp_transport.client import StartedCall
 from engine.rpc.tcp_transport.frames import STEP, MessageParts, count_bytes
-from engine.rpc.wire.fields import join_if_small
-from engine.rpc.wire.steps import encode_envelope, prepend_row_buffers
+from engine.rpc.wire.steps import encode_envelope, join_if_small, prepend_row_buffers
 from engine.upgrade_gate.peer_gate import PeerGate
 
 LOG: Final = logging.getLogger(__name__)

@@ -55,11 +55,6 @@ def prepend_field(number: int, array: npt.NDArray[Any], other_fields: bytes) -> 
     return header, np.ascontiguousarray(array).reshape(-1).view(np.uint8).data, other_fields
 
 
-def join_if_small(pieces: tuple[bytes | memoryview, ...], field_bytes: int) -> MessageParts:
-    """Return the pieces of a message, joined if copying its large field is cheaper than sending separate buffers."""
-    return b"".join(pieces) if field_bytes <= JOINED_FIELD_BYTES_MAX else pieces
-
-
 def split_leading_field(number: int, message: bytes | memoryview) -> tuple[memoryview | None, memoryview]:
     """Return views of the `bytes` field `number` and of the rest of the message, if the message starts with that field.
 

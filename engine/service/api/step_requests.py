@@ -68,9 +68,8 @@ from engine.rpc.grpc.server import Context
 from engine.rpc.short_calls import CallContinuation, Reply
 from engine.rpc.tcp_transport.frames import FRAME_BYTES_MAX
 from engine.rpc.tcp_transport.server import RESPONSE_BYTES_MAX
-from engine.rpc.wire.fields import split_leading_field
 from engine.rpc.wire.posts import serialize_log_index, serialize_packed_results
-from engine.rpc.wire.steps import MUST_WAIT, join_part_responses
+from engine.rpc.wire.steps import MUST_WAIT, encode_answers, join_part_responses, split_rows
 from engine.service.api.post_requests import PostRequest, can_post_at_once, finish_post, has_plain_outcomes, serve_post
 from engine.service.callers import (
     RequestMetadata,
@@ -360,7 +359,7 @@ class Part(ABC):
         if self._has_unlogged_texts():
             self._continue(_return_answers(answers, log_index))
         else:
-            self._end(_encode_answers(answers, log_index))
+            self._end(encode_answers(answers, log_index))
 
     def _has_unlogged_texts(self) -> bool:
         pipeline, texts = self._replica.pipeline, self._caller.texts
@@ -385,7 +384,7 @@ class Part(ABC):
                 await self._replica.log_texts(self._caller.texts, self._deadline_s, frees=True)
         except CallFailed as error:
             raise CallFailed(after_unknown(error.fault)) from error
-        return _encode_answers(*answers)
+        return encode_answers(*answers)
 
     def _end(self, response: bytes | Fault) -> None:
         self.response, on_end = response, self._on_end
@@ -525,7 +524,7 @@ async def _return_answers(answers: bytes, log_index: int) -> Answers:
 
 def _parse_request(data: bytes) -> tuple[StepRequest, memoryview]:
     """Return a request and its rows. If the rows lead the message, they are not copied and the request omits them."""
-    leading_rows, other_fields = split_leading_field(StepRequest.ROWS_FIELD_NUMBER, data)
+    leading_rows, other_fields = split_rows(data)
     try:
         request = StepRequest.FromString(bytes(other_fields))
     except DecodeError as error:
@@ -552,11 +551,6 @@ def _combine_responses(results: list[bytes | Fault], format_level: int, busy_s: 
                 excess_bytes -= len(responses[index])
                 responses[index] = _encode_fault(_ANSWERS_TOO_LARGE)
     return join_part_responses(responses, format_level, int(busy_s * 1e6))
-
-
-def _encode_answers(answers: bytes, log_index: int) -> bytes:
-    """Serialize a `PartResponse` with answers. The same bytes are the `StepResponse` to a plain request."""
-    return PartResponse(answers=answers, log_index=log_index).SerializeToString()
 
 
 def _encode_fault(fault: Fault) -> bytes:
