@@ -1,7 +1,7 @@
 """The options with which dependent transfers follow a payment scheme, and their encoding in a row.
 
-All flag bits are taken, so each option uses a bit that had no meaning for its kind. Release 0.4.0 rejects every such
-row as invalid, and a leader logs none before log record 23. The rules therefore need not test the record's version.
+All flag bits are taken, so each option uses a bit that had no meaning for its kind. No log record before version 23 has
+such a row. The rules therefore need not test the record's version.
 
 ==============  =======  ===========================  ================================================================
 option          kind     encoding                     rule

@@ -23,7 +23,7 @@ The last 16 bytes of the header count the retries that the leader answered with 
 record, because retries write no rows. No rule reads them, and older engines leave them zero.
 
 The format version also selects the rules, so that a record has the same outcomes on every later engine. Leaders now
-write version 23 or 24 for all transfers, account commands and ordinary steps. Up to 0.3.0, they chose as follows:
+write version 23 or 24 for all transfers, account commands and ordinary steps. Older records have these versions:
 
 1. The original rules.
 2. An amount of zero passes every limit. A REVERSE can reverse the whole remaining amount. A cross-group transaction
