@@ -7,7 +7,7 @@ the caller's name from the call's metadata, as they do without TLS. Only nodes a
 
 import asyncio
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeGuard, cast
 from urllib.parse import quote, unquote
@@ -305,6 +305,14 @@ def get_payment_scope(context: object, until_s: float) -> OwnerScope | None:
             context.allowed_amounts = {}
         scope.allowed_amounts = context.allowed_amounts
     return scope
+
+
+def forget_amounts(context: object, ids: Collection[bytes]) -> None:
+    """Stop counting some legs against the thresholds of their call, because a new plan has replaced them."""
+    if _is_restricted(context):
+        for amounts in (context.allowed_amounts or {}).values():
+            for id in ids:
+                amounts.pop(id, None)
 
 
 def denied_read(context: object, ledger: int) -> Fault | None:

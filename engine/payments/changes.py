@@ -335,6 +335,9 @@ class PlannedChange(PlannedPayment):
         call, payment = self._call, self._payment
         self._count_legs(plan)
         rows = add_texts(plan.chain + plan.extensions, plan.condition_count, payment.description, payment.metadata)
+        if self._withdrawn_plans:
+            earlier = (row.data for old in self._withdrawn_plans for row in old.chain + old.extensions)
+            call.replace_legs(b"".join(earlier), rows.packed)
         batch = await call.check(rows)
         if any(state.version is None for state in logs):
             if self._destinations:

@@ -165,8 +165,9 @@ async def _check_debts(call: PaymentCall, debts: Sequence[bytes], id: bytes) -> 
 
 async def _plan_from_funds(call: PaymentCall, stated: _Request) -> PlannedPayment | PaymentResult:
     """Take the steps of `engine.payments.funds`, and return the payment's result. A dry run only gets its plan."""
+    checked_rows = b""
     if not (call.is_dry_run or may_post_anything(call.context)):
-        await call.check(_plan_as_stated(stated).rows)
+        checked_rows = (await call.check(_plan_as_stated(stated).rows)).words.tobytes()
     store, is_forced, counted_rows = _open_funds(call, stated), Flag.FORCE in stated.payment.flags, 0
     stored, is_replanned = await store.find(), await store.is_replanned()
     measured = await store.measure(is_forced=is_forced)
@@ -182,6 +183,8 @@ async def _plan_from_funds(call: PaymentCall, stated: _Request) -> PlannedPaymen
                     await store.mark_replanned()
                 else:  # The ordinary post names the conflict.
                     funds, is_confirmed = first, True
+            if checked_rows:
+                call.replace_legs(checked_rows, checked_rows := _plan_funds(stated, funds).rows.packed)
             planned = await _store_terms(call, stated, _apply_funds(stated, funds), counted_rows, is_replanned)
             if isinstance(planned, PaymentResult):
                 return planned

@@ -8,7 +8,7 @@ from typing import Final, cast
 from google.protobuf.message import Message
 
 import postingengine.common.faults as client_faults
-from engine.access.callers import charge_transfers
+from engine.access.callers import charge_transfers, forget_amounts
 from engine.core.payment_log import SetFact
 from engine.messages.batch import BALANCES_TRANSFERS_MAX, Batch
 from engine.messages.responses import serialize_post_response
@@ -142,6 +142,11 @@ class PaymentCall:
         if faults := await self.groups.cluster.find_faults(batch, self.context, self.deadline_s):
             raise CallFailed(min(faults, key=lambda fault: fault.reason == "CHAIN_INVALID")._replace(item=None))
         return batch
+
+    def replace_legs(self, old_rows: bytes, new_rows: bytes) -> None:
+        """Let only the new plan of a payment count against the caller's thresholds. Call it before `check`."""
+        old_ids, new_ids = ({id for id, *_ in RECORD.iter_unpack(rows)} for rows in (old_rows, new_rows))
+        forget_amounts(self.context, old_ids - new_ids)
 
     async def read_fact(self, account: bytes, payment: bytes, name: bytes) -> bytes | None:
         """Return a fact from the group of an account, or None if it is not stored."""

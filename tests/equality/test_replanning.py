@@ -2,6 +2,7 @@
 
 import asyncio
 import contextvars
+import copy
 import itertools
 from collections.abc import Awaitable, Callable
 from typing import Any, NamedTuple
@@ -9,13 +10,20 @@ from typing import Any, NamedTuple
 import grpc
 import pytest
 
+from engine.core.replanning import PlanFlag
+from engine.payments import payment_call
+from engine.rpc.groups.group_client import plan_metadata
+from engine.rpc.tcp_transport.frames import POST_TRANSFERS
 from postingengine.common.amounts import uint128
+from postingengine.common.leg_ids import hash_label
 from postingengine.common.spelling import parse_id
 from postingengine.v1 import transfer_pb2 as transfers
+from postingengine.v1.annotation_pb2 import AnnotateTransfersRequest, AnnotationChange
 from postingengine.v1.outcomes import Outcome
 from postingengine.v1.payment_pb2 import GetPaymentRequest, Payment
 from postingengine.v1.posting_service_pb2 import GetChainRequest, PostTransfersRequest, PostTransfersResponse
-from tests.equality.cluster import OTHER_ROUTER, ROUTER
+from tests.equality.cluster import CLIENTS, OTHER_ROUTER, ROUTER
+from tests.equality.erasure import wait
 from tests.equality.payment_cluster import ACCOUNTS, BALANCING, HOLD
 from tests.equality.play import CALL_S, Player, id_of
 from tests.equality.reports import call
@@ -300,3 +308,57 @@ def test_a_later_payment_of_the_same_request_does_not_fund_a_refund(layout: str)
         return await send(player, race.request, pay("refill", "5", "bank", "gift"))
 
     assert run(layout, race, scenario) == [race.result, "POSTED 5.00 = 5.00"]
+
+
+@pytest.mark.quick_cases(2)
+@pytest.mark.parametrize(
+    ("name", "layout"),
+    [
+        ("the fee is reversed", "000100"),
+        ("the fee rounds to zero", "011202"),
+        ("one of two payments is reversed", "112031"),
+        ("two legs become one", "012121"),
+    ],
+)
+def test_a_redaction_erases_the_text_of_withdrawn_legs(name: str, layout: str) -> None:
+    request = copy.copy(RACES[name].request)
+    request.description = "qzsecretzq"
+    race = RACES[name]._replace(request=request)
+
+    async def scenario(cluster: SplitCluster, player: Player) -> None:
+        overtake(cluster, player, race)
+        assert describe(await send(player, request)) == race.result
+        assert await wait(player, 40)
+        for leg in (await call(player, GetChainRequest(id=id_of("x")))).legs:
+            change = AnnotationChange(id=hash_label(leg.transfer.id, "redact"), transfer=leg.transfer.id, redact=True)
+            await call(player, AnnotateTransfersRequest(changes=[change]))
+        assert not await wait(player, 70)
+
+    run(layout, race, scenario)
+
+
+def test_only_the_latest_plan_counts_against_a_threshold(monkeypatch: pytest.MonkeyPatch) -> None:
+    race, ids = RACES["two legs become one"], set[bytes]()
+    monkeypatch.setattr(payment_call, "forget_amounts", lambda _, forgotten: ids.update(forgotten))
+
+    async def scenario(cluster: SplitCluster, player: Player) -> None:
+        overtake(cluster, player, race)
+        assert describe(await send(player, race.request)) == race.result
+
+    run("012121", race, scenario)
+    assert ids == {hash_label(id_of("x"), "source:1")}
+
+
+def test_a_leader_ignores_the_plan_flags_of_a_caller_that_is_no_router() -> None:
+    async def scenario(cluster: SplitCluster, player: Player) -> int:
+        transfer = (await call(player, GetChainRequest(id=id_of("f1")))).legs[0].transfer
+        accounts = {"debit_account": id_of("gift"), "credit_account": id_of("shop"), "ledger": transfer.ledger}
+        excess = transfers.Transfer(id=id_of("z"), amount=uint128(10**6), kind=transfer.kind, **accounts)
+        request, metadata = PostTransfersRequest(transfers=[excess]), plan_metadata(PlanFlag.FROM_FUNDS)
+        address = cluster.simulated.nodes[0].address
+        data = await cluster.simulated.wire.call(
+            CLIENTS, address, POST_TRANSFERS, request.SerializeToString(), 5, metadata
+        )
+        return PostTransfersResponse.FromString(data).results[0].outcome
+
+    assert run("000000", RACES["a source loses money"], scenario) == Outcome.INSUFFICIENT_FUNDS

@@ -142,7 +142,7 @@ def check_sender(replica: Replica, context: Context, priority: Priority | None) 
         resends_waiting=is_merged or sender.resends_waiting,
         is_tentative=TENTATIVE_POST in router_metadata,
         has_unclaimed_ids=must_check_ids(sender, replica),
-        plan_flags=sender.plan_flags,
+        plan_flags=0 if sender.epoch is None else sender.plan_flags,
     )
     return sender, bind_to_placement(caller, replica)
 
