@@ -13,6 +13,11 @@ second rule takes precedence over both. The router prefers a coordinator that ob
 have, because an account can get a limit while the chain is on its way. For example, a payment from two sources credits
 the shop twice, so the shop's group coordinates. Only if no such group exists does the router read the accounts' limits.
 
+If limits or balances decide the choice, two attempts of a chain can have different coordinators. Each could be prepared
+in the coordinator of the other, and neither could then be decided. The group of the first source therefore prepares
+such a chain before all others, and coordinates it only if no other group can. The later attempt then finds the earlier
+one in that group (`test_simultaneous_attempts_share_a_coordinator`).
+
 `engine.core.cross_group.rounds.coordinators` is the compiled version, for the chains that need no such read.
 """
 
@@ -53,25 +58,29 @@ class _Obstacle(NamedTuple):
 
 
 async def choose_coordinator(
-    transaction: PlannedTransaction, read_flags: ReadFlags, *, is_fixed: bool
+    transaction: PlannedTransaction, read_flags: ReadFlags, *, is_fixed: bool, has_other_payees: bool = False
 ) -> PlannedTransaction | None:
     """Return a cross-group chain with the best coordinator, or None if every choice could misjudge a leg.
 
-    `is_fixed` means that the chain's original transfers determine the coordinator. Raises `CallFailed`.
+    `is_fixed` means that the chain's original transfers determine the coordinator. `has_other_payees` means that
+    another attempt can credit other accounts. Raises `CallFailed`.
     """
     ranked = dict.fromkeys((*_list_tested_groups(transaction), *_rank_coordinators(transaction)))
-    coordinators = [transaction.coordinator] if is_fixed else ranked
+    coordinators = [transaction.coordinator] if is_fixed else list(ranked)
+    first_group = _find_first_source(transaction) if has_other_payees else None
+    coordinators.sort(key=lambda group: group == first_group)
     candidates, flags_by_account = dict[int, set[_Obstacle]](), dict[bytes, int]()
     for coordinator in coordinators:
         if not (obstacles := _find_obstacles_by_shape(transaction, coordinator)):
-            return _assign_coordinator(transaction, coordinator)
+            return _assign_coordinator(transaction, coordinator, first_group)
         if _Obstacle() not in obstacles:
             candidates[coordinator] = obstacles
-    for coordinator, obstacles in candidates.items():
+    first_group = None if is_fixed else _find_first_source(transaction)
+    for coordinator, obstacles in sorted(candidates.items(), key=lambda candidate: candidate[0] == first_group):
         if accounts := {obstacle.account for obstacle in obstacles} - flags_by_account.keys():
             flags_by_account.update(await read_flags(accounts))
         if not any(flags_by_account[account] & flags for account, flags in obstacles):
-            return _assign_coordinator(transaction, coordinator)
+            return _assign_coordinator(transaction, coordinator, first_group)
     return None
 
 
@@ -80,10 +89,18 @@ def order_groups(transaction: PlannedTransaction) -> PlannedTransaction:
     return _assign_coordinator(transaction, _rank_coordinators(transaction)[0])
 
 
-def _assign_coordinator(transaction: PlannedTransaction, coordinator: int) -> PlannedTransaction:
-    if coordinator == transaction.coordinator:
+def _assign_coordinator(
+    transaction: PlannedTransaction, coordinator: int, first_group: int | None = None
+) -> PlannedTransaction:
+    if coordinator == transaction.coordinator and first_group is None:
         return transaction
-    return build_transaction(transaction.rows, transaction.plan._replace(coordinator=coordinator))
+    return build_transaction(transaction.rows, transaction.plan._replace(coordinator=coordinator), first_group)
+
+
+def _find_first_source(transaction: PlannedTransaction) -> int:
+    """Return the group that a chain debits first, apart from its conditions."""
+    legs = zip(unpack(transaction.rows), transaction.plan.sides, strict=True)
+    return next((side.debit for event, side in legs if not is_condition(event)), transaction.plan.sides[0].debit)
 
 
 def _list_tested_groups(transaction: PlannedTransaction) -> list[int]:

@@ -44,7 +44,7 @@ ORIGINAL_CHANGING: Final = outcome_unknown(
     f"the original transfer of this chain is being changed by another request; {MONEY_MAY_HAVE_MOVED}"
 )
 _SEPARATED_GROUPS_MIN: Final = 4
-_REPLANNED: Final = int(PlanFlag.REPLANNED)
+_REPLANNED, _HOME_ROUTE = int(PlanFlag.REPLANNED), int(PlanFlag.HOME_ROUTE)
 _RESERVE, _REVERSE, _VARIABLE_FLAGS = int(Kind.RESERVE), int(Kind.REVERSE), int(VARIABLE_FLAGS)
 
 
@@ -81,6 +81,11 @@ def may_have_earlier_route(context: BatchContext, chain: PlannedTransaction, *, 
         return False
     accounts = [account for summary in LEG_SUMMARY.iter_unpack(chain.rows) for account in summary[:2]]
     return bool(context.network.chain_routing) and not context.network.splits.map.has_none_of(accounts)
+
+
+def may_have_other_payees(context: BatchContext) -> bool:
+    """Return whether a batch holds a plan of a payment whose other plans can credit other accounts."""
+    return bool(context.origin.plan_flags & _HOME_ROUTE)
 
 
 def limit_unqueried_groups(context: BatchContext) -> int:
@@ -220,7 +225,10 @@ class PlanningSession:
         if transaction.plan.resolved:
             return await self._create_resolved_driver() or await self._create_driver(is_redirected)
         if transaction.is_cross_group and transaction.leg_count > 1 and planner.missing_leg is None:
-            chosen = await choose_coordinator(transaction, self._read_flags, is_fixed=bool(planner.original_ids))
+            is_fixed, has_other_payees = bool(planner.original_ids), may_have_other_payees(self._context)
+            chosen = await choose_coordinator(
+                transaction, self._read_flags, is_fixed=is_fixed, has_other_payees=has_other_payees
+            )
             if chosen is None:
                 return await self._find_earlier_driver(ENTANGLED_AMOUNTS)
             transaction = chosen
@@ -290,7 +298,8 @@ class PlanningSession:
         if has_originals and (context.expects_replays or context.posting.has_retried_chain):
             return transaction.is_cross_group
         may_have_changed = context.expects_replays or self._has_read_flags  # A retry need not state its attempt.
-        return transaction.is_cross_group and may_have_changed and _has_variable_leg(transaction.rows)
+        may_vary = _has_variable_leg(transaction.rows) or may_have_other_payees(context)
+        return transaction.is_cross_group and may_have_changed and may_vary
 
     async def _read_flags(self, accounts: Set[bytes]) -> dict[bytes, int]:
         homes, self._has_read_flags = self._planner.sides.tolist(), True

@@ -47,6 +47,7 @@ from router.cross_group.planning import (
     PlanningSession,
     build_driver,
     may_have_earlier_route,
+    may_have_other_payees,
     needs_other_legs,
     plan_from_rows,
 )
@@ -147,7 +148,8 @@ class TransactionPoster:
             first_group = sides[-1].credit if packed[KIND_BYTE] == Kind.REVERSE else None
             own: PlannedTransaction | None = build_transaction(packed, plan, first_group)
         else:
-            own = None if self._is_redirected else plan_from_rows(packed, sides)
+            needs_session = self._is_redirected or may_have_other_payees(self._context)
+            own = None if needs_session else plan_from_rows(packed, sides)
         if own is None or may_have_earlier_route(self._context, own):
             self._spawn(transaction, self._plan_and_drive(transaction))
             return

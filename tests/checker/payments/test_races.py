@@ -2,6 +2,7 @@
 
 import pytest
 
+from router.cross_group import coordinator_choice
 from router.cross_group.planning import PlanningSession
 from tests.checker import caller
 from tests.checker.modes import plant
@@ -103,20 +104,40 @@ def test_a_retry_without_its_attempt_number_keeps_the_coordinator_that_a_new_lim
     play(script, call_number)
 
 
-def test_a_payment_whose_attempts_block_each_other_is_read_as_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    # Simultaneous attempts both find no earlier attempt.
-    monkeypatch.setattr(PlanningSession, "_must_query_first", lambda *_: False)
-    payment = "payments reserve p amount=10 sources=gift,card to=bank:share=1,shop:share=1"
-    script = f"""
+SIMULTANEOUS_ATTEMPTS = {
+    "a new limit": """
     account gift home=1
     account card home=1
     post bank gift 3 id=f3
-    {payment} ! delay
+    payments reserve p amount=10 sources=gift,card to=bank:share=1,shop:share=1 ! delay
     & update bank id=limit version=1 most_in=4/-/- @other
-    & {payment} @other
+    & payments reserve p amount=10 sources=gift,card to=bank:share=1,shop:share=1 @other
     payments release r of=p
-    """
-    *_, retry, release = play(script, 4).format().splitlines()
+    """,
+    "less money": """
+    payments pay p amount=100 sources=cash to=fees:percent=90,shop flags=BALANCING_DEBIT ! delay
+    & post cash bank 48 id=spend @other
+    & payments pay p amount=100 sources=cash to=fees:percent=90,shop flags=BALANCING_DEBIT @other
+    """,
+}
+"""Two attempts of a payment, and a change between them that would give the second another coordinator."""
+
+
+@pytest.mark.quick_cases(4)
+@pytest.mark.parametrize("call_number", range(3, 14))
+@pytest.mark.parametrize("name", SIMULTANEOUS_ATTEMPTS)
+def test_simultaneous_attempts_share_a_coordinator(
+    monkeypatch: pytest.MonkeyPatch, name: str, call_number: int
+) -> None:
+    monkeypatch.setattr(PlanningSession, "_must_query_first", lambda *_, **__: False)  # Neither finds the other.
+    assert "CHAIN_ABORTED" not in play(SIMULTANEOUS_ATTEMPTS[name], call_number).format()
+
+
+def test_a_payment_whose_attempts_block_each_other_is_read_as_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    # The attempts have no first group in common, as if each group had a source, and neither finds the other.
+    monkeypatch.setattr(coordinator_choice, "_find_first_source", lambda _: None)
+    monkeypatch.setattr(PlanningSession, "_must_query_first", lambda *_, **__: False)
+    *_, retry, release = play(SIMULTANEOUS_ATTEMPTS["a new limit"], 4).format().splitlines()
     assert "CHAIN_ABORTED" in retry and "FOLLOWED_MISSING" in release
 
 
