@@ -68,7 +68,7 @@ _decode: Final = msgspec.msgpack.Decoder(Funds).decode
 
 
 class Measurement(NamedTuple):
-    """What each source can contribute, with the states of the sources."""
+    """The amount that each source can contribute, in minor units, with the states of the sources."""
 
     parts: list[int]
     sources: Sequence[AccountState | None]

@@ -22,8 +22,8 @@ under an opaque key. That key has the stem of the transfer's id, so a redaction 
 also stores the stem followed by `r`, for the texts that arrive later. The key `r` says that earlier redactions have
 their stems too.
 
-A withdrawn leg never becomes a transfer if its payment is planned again without it, so nobody can redact it. Such a leg
-counts as redacted after the stem of its text is redacted, until the leg has another row.
+A payment can be planned again without one of its withdrawn legs. No caller can redact that leg, because the leg never
+becomes a transfer. It therefore counts as redacted after the stem of its text is redacted, until it has another row.
 
 The database `erasure` lists the work that is left:
 

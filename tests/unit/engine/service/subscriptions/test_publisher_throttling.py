@@ -11,7 +11,7 @@ from engine.service.subscriptions.publisher import THROTTLED_BYTES_PER_S, CpuThr
 def test_publisher_throttles_only_while_posts_arrive_and_no_cpu_is_idle(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    told, stat = CpuThrottle(), tmp_path / "stat"
+    throttle, stat = CpuThrottle(), tmp_path / "stat"
     monkeypatch.setattr(processors, "_PROC_STAT", stat)
     monkeypatch.setattr(processors, "CPU_SAMPLE_INTERVAL_S", 0.0)
 
@@ -27,8 +27,8 @@ def test_publisher_throttles_only_while_posts_arrive_and_no_cpu_is_idle(
         for share in idle_shares:
             busy, idle, own_s = busy + 100 - share, idle + share, own_s + own / 100
             stat.write_text(f"cpu  {busy} 0 0 {idle} {waiting} 0 0 0 0 0\ncpu0 1 2 3 4 5 6 7 8 9 10\n")
-            told.on_rows()
-            found.append(told.pause_s(THROTTLED_BYTES_PER_S))
+            throttle.on_rows()
+            found.append(throttle.pause_s(THROTTLED_BYTES_PER_S))
         return found
 
     half_load, full_load = [56, 27, 5, 3, 0, 0, 30, 47, 46, 76], [7, 24, 9, 1, 10, 22, 8, 6]
@@ -36,18 +36,18 @@ def test_publisher_throttles_only_while_posts_arrive_and_no_cpu_is_idle(
     assert not any(pauses(*full_load, own=5)), "others have filled them"
     assert pauses(*full_load)[-1] == 1
     assert all(pauses(*full_load)), "a full load stays"
-    told.on_rows()
-    assert told.pause_s(THROTTLED_BYTES_PER_S) == 1, "no time has passed"
+    throttle.on_rows()
+    assert throttle.pause_s(THROTTLED_BYTES_PER_S) == 1, "no time has passed"
     assert pauses(30, 30, 0) == [1, 0, 0], "there is room again"
     assert pauses(*full_load)[-1] == 1
     waiting += 100
     assert pauses(0) == [0], "who waits for a disk leaves the processor to others"
     assert pauses(*full_load)[-1] == 1
     monkeypatch.setattr(processors, "SAMPLE_EXPIRY_S", 0.0)
-    assert told.pause_s(THROTTLED_BYTES_PER_S) == 0, "nobody posts any more"
+    assert throttle.pause_s(THROTTLED_BYTES_PER_S) == 0, "nobody posts any more"
     assert not any(pauses(*full_load)), "it was long ago that anybody posted"
     stat.unlink()
-    assert told.pause_s(0) == 0
+    assert throttle.pause_s(0) == 0
 
 
 def test_publisher_does_not_throttle_if_posting_is_well_below_its_recent_peak(
@@ -55,7 +55,7 @@ def test_publisher_does_not_throttle_if_posting_is_well_below_its_recent_peak(
 ) -> None:
     """Nobody who follows waits because ids are merged."""
     rows, busy, now_s, stat = 1, 1000, 100.0, tmp_path / "stat"
-    told = CpuThrottle(lambda: rows)
+    throttle = CpuThrottle(lambda: rows)
     monkeypatch.setattr(processors, "_PROC_STAT", stat)
     monkeypatch.setattr(processors.time, "process_time", lambda: busy / 100)
     monkeypatch.setattr(processors.time, "monotonic", lambda: now_s)
@@ -66,8 +66,8 @@ def test_publisher_does_not_throttle_if_posting_is_well_below_its_recent_peak(
         for _ in range(looks):
             rows, busy, now_s = rows + per_s // 2, busy + 100, now_s + 0.5
             stat.write_text(f"cpu  {busy} 0 0 0 0 0 0 0 0 0\n")
-            told.on_rows()
-            found.append(told.pause_s(THROTTLED_BYTES_PER_S))
+            throttle.on_rows()
+            found.append(throttle.pause_s(THROTTLED_BYTES_PER_S))
         return found
 
     assert pauses(400_000, 10)[-1] == 1
